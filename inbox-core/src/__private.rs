@@ -10,7 +10,7 @@ pub use crate::db::InboxDatabase;
 pub use crate::error::{CallError, HandlerOutcome};
 pub use crate::extract::{FromDelivery, Requirements};
 pub use crate::handler::{
-    BatchLimits, DedupKey, HandlerFn, HandlerSpec, Isolation, OrderBy, Rejected, RetryDelays,
+    BatchLimits, HandlerFn, HandlerSpec, IdFrom, Isolation, OrderBy, Rejected, RetryDelays,
 };
 pub use crate::incoming::Incoming;
 pub use crate::message::Message;

@@ -29,9 +29,9 @@ pub enum DeadLetterReason {
     Rejected,
     /// Its handler ended the runtime's transaction and made its claim durable: whether the effect is complete
     /// is for a person to decide. The claim stays.
-    Escaped,
+    HandlerCommitted,
     /// Another message under its id, with another payload, is an open dead letter of its consumer.
-    Held,
+    Blocked,
     /// Another message under its id, with another payload, was processed. Its claim stays.
     Collision,
 }
@@ -43,8 +43,8 @@ impl DeadLetterReason {
         Self::Undecodable,
         Self::AttemptsExhausted,
         Self::Rejected,
-        Self::Escaped,
-        Self::Held,
+        Self::HandlerCommitted,
+        Self::Blocked,
         Self::Collision,
     ];
 
@@ -57,8 +57,8 @@ impl DeadLetterReason {
             Self::Undecodable => "undecodable",
             Self::AttemptsExhausted => "attempts_exhausted",
             Self::Rejected => "rejected",
-            Self::Escaped => "escaped",
-            Self::Held => "held",
+            Self::HandlerCommitted => "handler_committed",
+            Self::Blocked => "blocked",
             Self::Collision => "collision",
         }
     }
@@ -67,7 +67,7 @@ impl DeadLetterReason {
     /// claim does.
     #[must_use]
     pub const fn leaves_claim(self) -> bool {
-        matches!(self, Self::Escaped | Self::Collision)
+        matches!(self, Self::HandlerCommitted | Self::Collision)
     }
 }
 

@@ -133,7 +133,7 @@ pub struct HandlerSpec {
     /// The sources it listens to; empty: every source.
     pub from: &'static [&'static str],
     /// Where the message's identity comes from.
-    pub key: DedupKey,
+    pub id: IdFrom,
     /// How long one call may take. Default 30 s.
     pub timeout: Duration,
     /// How many counted failures make a dead letter. Default 5.
@@ -165,7 +165,7 @@ impl HandlerSpec {
             line: place.line(),
             on: &[],
             from: &[],
-            key: DedupKey::MessageId,
+            id: IdFrom::MessageId,
             timeout: Duration::from_secs(30),
             max_attempts: 5,
             retry: RetryDelays::new(),
@@ -200,8 +200,8 @@ impl HandlerSpec {
 
     /// Sets the identity.
     #[must_use]
-    pub const fn key(mut self, key: DedupKey) -> Self {
-        self.key = key;
+    pub const fn id(mut self, id: IdFrom) -> Self {
+        self.id = id;
         self
     }
 
@@ -259,7 +259,7 @@ impl HandlerSpec {
 /// message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub enum DedupKey {
+pub enum IdFrom {
     /// The message id as the source finds it.
     #[default]
     MessageId,

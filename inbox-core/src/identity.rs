@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 
 use crate::envelope::Envelope;
-use crate::handler::{DedupKey, OrderBy};
+use crate::handler::{IdFrom, OrderBy};
 use crate::pointer::{self, Found};
 
 /// The longest message id, in bytes; the same on every database.
@@ -201,21 +201,21 @@ impl Envelope {
     /// [`IdProblem`] when there is none or it cannot be used; nothing is guessed.
     pub fn identify(
         &self,
-        key: DedupKey,
+        key: IdFrom,
         places: &[IdSource],
         scope: Option<&str>,
     ) -> Result<MessageId, IdProblem> {
         let (place, found) = match key {
-            DedupKey::MessageId => self.look_at(places)?,
-            DedupKey::Header(name) => {
+            IdFrom::MessageId => self.look_at(places)?,
+            IdFrom::Header(name) => {
                 let place = Place::Header(name);
                 (
                     place,
                     self.header_text(name)?.ok_or_else(|| place.missing())?,
                 )
             }
-            DedupKey::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
-            DedupKey::CloudEvents => {
+            IdFrom::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
+            IdFrom::CloudEvents => {
                 let (Some(source), Some(id)) = (
                     self.cloud_events_attribute("source")?,
                     self.cloud_events_attribute("id")?,
@@ -440,7 +440,7 @@ mod tests {
         let envelope = Envelope::new("{}").header("ce-id", "ce-1");
         assert_eq!(
             envelope
-                .identify(DedupKey::MessageId, &ALL, None)
+                .identify(IdFrom::MessageId, &ALL, None)
                 .unwrap()
                 .as_str(),
             "ce-1"
@@ -448,7 +448,7 @@ mod tests {
         let envelope = envelope.id("m-1");
         assert_eq!(
             envelope
-                .identify(DedupKey::MessageId, &ALL, None)
+                .identify(IdFrom::MessageId, &ALL, None)
                 .unwrap()
                 .as_str(),
             "m-1"
@@ -459,7 +459,7 @@ mod tests {
     fn an_empty_id_is_an_error_and_not_a_reason_to_look_further() {
         let envelope = Envelope::new("{}").id("").header("ce-id", "ce-1");
         let problem = envelope
-            .identify(DedupKey::MessageId, &ALL, None)
+            .identify(IdFrom::MessageId, &ALL, None)
             .unwrap_err();
         assert!(problem.to_string().contains("empty"), "{problem}");
     }
@@ -468,13 +468,13 @@ mod tests {
     fn differing_values_of_one_header_are_ambiguous() {
         let envelope = Envelope::new("").header("x-id", "1").header("x-id", "2");
         assert!(matches!(
-            envelope.identify(DedupKey::Header("x-id"), &ALL, None),
+            envelope.identify(IdFrom::Header("x-id"), &ALL, None),
             Err(IdProblem::Ambiguous { .. })
         ));
         let envelope = Envelope::new("").header("x-id", "1").header("x-id", "1");
         assert_eq!(
             envelope
-                .identify(DedupKey::Header("x-id"), &ALL, None)
+                .identify(IdFrom::Header("x-id"), &ALL, None)
                 .unwrap()
                 .as_str(),
             "1"
@@ -484,7 +484,7 @@ mod tests {
     #[test]
     fn payload_pointers_take_strings_and_integers() {
         let envelope = Envelope::new(r#"{"order":{"id":"o-1","n":7,"f":1.5,"none":null}}"#);
-        let id = |pointer| envelope.identify(DedupKey::Payload(pointer), &[], None);
+        let id = |pointer| envelope.identify(IdFrom::Payload(pointer), &[], None);
         assert_eq!(id("/order/id").unwrap().as_str(), "o-1");
         assert_eq!(id("/order/n").unwrap().as_str(), "7");
         assert!(matches!(id("/order/f"), Err(IdProblem::Unreadable { .. })));
@@ -498,7 +498,7 @@ mod tests {
             Envelope::new("")
                 .header("ce-source", source)
                 .header("ce-id", id)
-                .identify(DedupKey::CloudEvents, &[], None)
+                .identify(IdFrom::CloudEvents, &[], None)
                 .unwrap()
         };
         assert_ne!(key("a:b", "c"), key("a", "b:c"));
@@ -512,7 +512,7 @@ mod tests {
         .content_type("application/cloudevents+json; charset=utf-8");
         assert_eq!(
             envelope
-                .identify(DedupKey::MessageId, &ALL, None)
+                .identify(IdFrom::MessageId, &ALL, None)
                 .unwrap()
                 .as_str(),
             "e-1"
@@ -526,7 +526,7 @@ mod tests {
         let envelope = Envelope::new("").id("m-1");
         assert_eq!(
             envelope
-                .identify(DedupKey::MessageId, &ALL, Some("eu"))
+                .identify(IdFrom::MessageId, &ALL, Some("eu"))
                 .unwrap()
                 .as_str(),
             "eu/m-1"
@@ -534,14 +534,14 @@ mod tests {
         let envelope = Envelope::new("").id("a".repeat(MAX_ID_BYTES));
         assert!(
             envelope
-                .identify(DedupKey::MessageId, &ALL, Some("eu"))
+                .identify(IdFrom::MessageId, &ALL, Some("eu"))
                 .is_err()
         );
         // An empty id does not become usable through its scope.
         assert!(
             Envelope::new("")
                 .id("")
-                .identify(DedupKey::MessageId, &ALL, Some("eu"))
+                .identify(IdFrom::MessageId, &ALL, Some("eu"))
                 .is_err()
         );
     }

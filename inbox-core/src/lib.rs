@@ -39,10 +39,10 @@ mod tx;
 pub use batch::{Batch, Batched, FromBatch, Messages, SingleMessage};
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use db::{
-    Claim, ClaimKey, Claimed, Claims, Counted, DeadLetterStore, Dialect, Done, ErrorClass,
-    Existing, Expiring, Finding, InboxDatabase, Inspection, Interruption, Kept, MigrationError,
-    PayloadHash, PurgeBatch, PurgePosition, Purged, Requisites, Retention, Sealed, Severity,
-    TraceOfClaim,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect, Done,
+    ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Interruption,
+    Kept, MigrationError, PayloadHash, PurgeBatch, PurgePosition, Purged, Requisites, Retention,
+    Severity,
     stored::{Lease, LeaseTerms, LeasedMessage, MessageStore, WaitingMessage},
 };
 pub use dead_letter::{
@@ -60,7 +60,7 @@ pub use extract::{
     StateRequirement,
 };
 pub use handler::{
-    BatchLimits, DedupKey, Handler, HandlerFn, HandlerFuture, HandlerSpec, Isolation, OrderBy,
+    BatchLimits, Handler, HandlerFn, HandlerFuture, HandlerSpec, IdFrom, Isolation, OrderBy,
     RetryDelays,
 };
 pub use identity::{

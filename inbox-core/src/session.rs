@@ -6,8 +6,8 @@ use sqlx::Pool;
 
 use crate::db::stored::WaitingMessage;
 use crate::db::{
-    ClaimKey, Claimed, Claims, Counted, Done, ErrorClass, Existing, InboxDatabase, PurgeBatch,
-    Purged, Sealed, TraceOfClaim, level, withdraw_claim,
+    ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
+    InboxDatabase, PurgeBatch, Purged, level, withdraw_claim,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::HandlerError;
@@ -20,7 +20,7 @@ pub struct TransactionOptions {
     /// The isolation level.
     pub isolation: Isolation,
     /// How long the claim may wait for a copy that is in work elsewhere.
-    pub claim_wait: Duration,
+    pub claim_timeout: Duration,
     /// How long the transaction may sit idle before the server ends it: what frees the locks of a process
     /// that the network has cut off.
     pub idle_limit: Duration,
@@ -130,9 +130,9 @@ impl<Db: InboxDatabase> Session<Db> {
     /// # Errors
     ///
     /// What the database answers; the session must not be used any more.
-    pub async fn tidy(&mut self) -> Result<(), sqlx::Error> {
+    pub async fn clean_up(&mut self) -> Result<(), sqlx::Error> {
         let (conn, statements, guard) = self.parts();
-        Db::tidy(conn, statements, guard).await
+        Db::clean_up(conn, statements, guard).await
     }
 
     /// Begins a transaction and makes its claims as the first thing in it. Answers in their order.
@@ -166,19 +166,19 @@ impl<Db: InboxDatabase> Session<Db> {
     /// the outcome unknown, like losing the connection. When it is committed, `next` is begun and claimed at once,
     /// in the same round trip where the database allows.
     ///
-    /// After anything but [`Sealed::Committed`] and [`Sealed::Refused`] the session is good for nothing: drop it.
-    pub async fn seal(
+    /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session is good for nothing: drop it.
+    pub async fn fence_and_commit(
         &mut self,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> (Sealed, Option<Result<Vec<Claimed>, sqlx::Error>>) {
+    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>) {
         let (conn, statements, guard) = self.parts();
-        let answer = Db::seal(conn, statements, guard, done, next).await;
+        let answer = Db::fence_and_commit(conn, statements, guard, done, next).await;
         self.tx.forget_errors();
         answer
     }
 
-    /// Whether COMMIT may have been sent when the last [`seal`](Self::seal) was given up.
+    /// Whether COMMIT may have been sent when the last [`fence_and_commit`](Self::fence_and_commit) was given up.
     #[must_use]
     pub fn may_have_committed(&self) -> bool {
         Db::may_have_committed(&self.guard)
@@ -210,11 +210,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// # Errors
     ///
     /// What the database answers, also when the message before left the transaction unusable.
-    pub async fn step(&mut self) -> Result<(), sqlx::Error> {
+    pub async fn savepoint(&mut self) -> Result<(), sqlx::Error> {
         self.tx.forget_errors();
         let (conn, _, guard) = self.parts();
         level::<Db>(conn)?;
-        Db::step(conn, guard).await
+        Db::savepoint(conn, guard).await
     }
 
     /// Takes back what was done since the last step, and the claim of its message.
@@ -222,10 +222,10 @@ impl<Db: InboxDatabase> Session<Db> {
     /// # Errors
     ///
     /// What the database answers; the whole transaction must be rolled back then.
-    pub async fn take_back(&mut self, key: ClaimKey<'_>) -> Result<(), sqlx::Error> {
+    pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> Result<(), sqlx::Error> {
         let (conn, statements, guard) = self.parts();
         level::<Db>(conn)?;
-        Db::take_back(conn, statements, guard, key).await
+        Db::roll_back_message(conn, statements, guard, key).await
     }
 
     /// What is there under keys that could not be claimed, in their order.
@@ -243,13 +243,13 @@ impl<Db: InboxDatabase> Session<Db> {
     /// # Errors
     ///
     /// What the database answers; the session must not be used any more.
-    pub async fn dismiss(
+    pub async fn skip(
         &mut self,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
     ) -> Result<(Vec<Existing>, Option<Result<Vec<Claimed>, sqlx::Error>>), sqlx::Error> {
         let (conn, statements, guard) = self.parts();
-        Db::dismiss(conn, statements, guard, keys, next).await
+        Db::skip(conn, statements, guard, keys, next).await
     }
 
     /// Waits until everything that was committed before on this session is durable.
@@ -267,12 +267,12 @@ impl<Db: InboxDatabase> Session<Db> {
     /// # Errors
     ///
     /// What the database answers.
-    pub async fn trace(
+    pub async fn find_claim(
         &mut self,
         key: ClaimKey<'_>,
         mark: Option<&str>,
-    ) -> Result<TraceOfClaim, sqlx::Error> {
-        Db::trace(self.tx.conn(), &self.layout.statements, key, mark).await
+    ) -> Result<FoundClaim, sqlx::Error> {
+        Db::find_claim(self.tx.conn(), &self.layout.statements, key, mark).await
     }
 
     /// Deletes the claim that the open transaction made.

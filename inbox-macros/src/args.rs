@@ -6,7 +6,7 @@ use crate::options::{self, AttrOption, OPTIONS};
 use crate::path::Root;
 use crate::reader::{self, Reader};
 use crate::retry::Retry;
-use crate::values::{self, DedupKey, Isolation, Names, OrderBy, duration, flag, number};
+use crate::values::{self, IdFrom, Isolation, Names, OrderBy, duration, flag, number};
 use proc_macro2::{Ident, TokenStream};
 use std::time::Duration;
 use syn::parse::ParseStream;
@@ -18,7 +18,7 @@ pub(crate) struct Args {
     pub(crate) consumer: Option<LitStr>,
     pub(crate) on: Option<Names>,
     pub(crate) from: Option<Names>,
-    pub(crate) key: Option<DedupKey>,
+    pub(crate) key: Option<IdFrom>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry: Option<Retry>,
@@ -87,7 +87,7 @@ impl Args {
             "consumer" => self.consumer = Some(values::consumer::read(option, value)?),
             "on" => self.on = Some(Names::read(option, value)?),
             "from" => self.from = Some(Names::read(option, value)?),
-            "key" => self.key = Some(DedupKey::read(option, value)?),
+            "key" => self.key = Some(IdFrom::read(option, value)?),
             "timeout" => self.timeout = Some(duration::read(option, value, &duration::TIMEOUT)?),
             "max_attempts" => {
                 self.max_attempts = Some(number::read(option, value, &number::ATTEMPTS)?)

@@ -2,7 +2,7 @@
 
 use crate::args::Args;
 use crate::path::Root;
-use crate::values::{DedupKey, Isolation, Names, OrderBy, Place};
+use crate::values::{IdFrom, Isolation, Names, OrderBy, Place};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
@@ -27,11 +27,11 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         .map(|Names(names)| quote_spanned!(place=> .from(&[#(#names),*])));
     let key = args.key.as_ref().map(|key| {
         let variant = match key {
-            DedupKey::MessageId => quote_spanned!(place=> MessageId),
-            DedupKey::CloudEvents => quote_spanned!(place=> CloudEvents),
-            DedupKey::At(at) => variant(at, place),
+            IdFrom::MessageId => quote_spanned!(place=> MessageId),
+            IdFrom::CloudEvents => quote_spanned!(place=> CloudEvents),
+            IdFrom::At(at) => variant(at, place),
         };
-        quote_spanned!(place=> .key(#root::__private::DedupKey::#variant))
+        quote_spanned!(place=> .id(#root::__private::IdFrom::#variant))
     });
     let timeout = args.timeout.map(|timeout| {
         let timeout = duration(timeout, place);

@@ -12,7 +12,7 @@ mod order;
 mod place;
 
 pub(crate) use isolation::Isolation;
-pub(crate) use key::DedupKey;
+pub(crate) use key::IdFrom;
 pub(crate) use names::Names;
 pub(crate) use order::OrderBy;
 pub(crate) use place::Place;

@@ -30,7 +30,7 @@ use crate::worker::Shared;
 const IDLE_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a claim waits for a copy elsewhere while every other worker waits for it.
-const CLAIM_WAIT_ALONE: Duration = Duration::from_millis(50);
+const CLAIM_TIMEOUT_ALONE: Duration = Duration::from_millis(50);
 
 /// How many messages share a transaction if nothing else is said.
 const SHARING: usize = 16;
@@ -87,10 +87,10 @@ pub struct InboxBuilder<Db: InboxDatabase> {
     prefetch: Option<usize>,
     messages_per_transaction: Option<usize>,
     share_at_once: bool,
-    claim_wait: Duration,
-    commit_wait: Duration,
+    claim_timeout: Duration,
+    commit_timeout: Duration,
     grace: Duration,
-    longest_hold: Duration,
+    longest_delay_in_memory: Duration,
     lease: Option<Duration>,
     poll: Duration,
     retry: RetryPolicy,
@@ -128,10 +128,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             prefetch: None,
             messages_per_transaction: None,
             share_at_once: false,
-            claim_wait: Duration::from_secs(5),
-            commit_wait: Duration::from_secs(30),
+            claim_timeout: Duration::from_secs(5),
+            commit_timeout: Duration::from_secs(30),
             grace: Duration::from_secs(25),
-            longest_hold: Duration::from_secs(1),
+            longest_delay_in_memory: Duration::from_secs(1),
             lease: None,
             poll: Duration::from_secs(1),
             retry: RetryPolicy::default(),
@@ -251,14 +251,14 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// How long a claim waits for a copy of the message that another process has in work (default 5 s). After
     /// that the delivery is tried again later; it counts nothing.
-    pub const fn claim_wait(mut self, wait: Duration) -> Self {
-        self.claim_wait = wait;
+    pub const fn claim_timeout(mut self, wait: Duration) -> Self {
+        self.claim_timeout = wait;
         self
     }
 
     /// How long a COMMIT may take before its outcome counts as unknown (default 30 s).
-    pub const fn commit_wait(mut self, wait: Duration) -> Self {
-        self.commit_wait = wait;
+    pub const fn commit_timeout(mut self, wait: Duration) -> Self {
+        self.commit_timeout = wait;
         self
     }
 
@@ -271,8 +271,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// How long a delivery whose handler failed may be held in memory on a broker without delays (default 1 s); it
     /// keeps its place in the prefetch meanwhile. A longer delay is waited for in the database: the message is parked in
     /// `inbox_messages` and then acked.
-    pub const fn longest_hold(mut self, hold: Duration) -> Self {
-        self.longest_hold = hold;
+    pub const fn longest_delay_in_memory(mut self, hold: Duration) -> Self {
+        self.longest_delay_in_memory = hold;
         self
     }
 
@@ -611,14 +611,14 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         problems.extend(checks::retries(&specs, &self.retry));
         for (name, value, shortest, longest) in [
             (
-                "claim_wait",
-                self.claim_wait,
+                "claim_timeout",
+                self.claim_timeout,
                 Duration::from_millis(1),
                 Duration::from_secs(10 * 60),
             ),
             (
-                "commit_wait",
-                self.commit_wait,
+                "commit_timeout",
+                self.commit_timeout,
                 Duration::from_millis(10),
                 Duration::from_secs(60 * 60),
             ),
@@ -641,8 +641,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
                 Duration::from_secs(7 * 24 * 60 * 60),
             ),
             (
-                "longest_hold",
-                self.longest_hold,
+                "longest_delay_in_memory",
+                self.longest_delay_in_memory,
                 Duration::from_millis(1),
                 Duration::from_secs(24 * 60 * 60),
             ),
@@ -696,7 +696,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         let handlers = self.handlers.iter();
         let longest = handlers.map(|candidate| candidate.spec.timeout).max();
         self.lease.unwrap_or_else(|| {
-            (longest.unwrap_or_default() + self.claim_wait + self.commit_wait) * 2
+            (longest.unwrap_or_default() + self.claim_timeout + self.commit_timeout) * 2
                 + Duration::from_secs(30)
         })
     }
@@ -716,7 +716,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             .max()
             .unwrap_or_default();
         let requisites = Requisites {
-            claim_wait: self.claim_wait,
+            claim_timeout: self.claim_timeout,
             longest_handler,
             behind_pooler: self.behind_pooler,
         };
@@ -769,7 +769,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         let layout = Arc::new(Layout::new(inspection.statements));
         let options = |isolation, idle_limit| TransactionOptions {
             isolation,
-            claim_wait: self.claim_wait,
+            claim_timeout: self.claim_timeout,
             idle_limit,
         };
         let mut handlers = Vec::with_capacity(self.handlers.len());
@@ -780,7 +780,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             let of_handler = options(spec.isolation, spec.timeout.saturating_add(IDLE_MARGIN));
             let begin = layout.begin_text(&of_handler);
             let begin_alone = layout.begin_text(&TransactionOptions {
-                claim_wait: self.claim_wait.min(CLAIM_WAIT_ALONE),
+                claim_timeout: self.claim_timeout.min(CLAIM_TIMEOUT_ALONE),
                 ..of_handler
             });
             handlers.push(Arc::new(Registered::new(
@@ -846,9 +846,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             layout,
             state: self.state,
             begin,
-            claim_wait: self.claim_wait,
-            commit_wait: self.commit_wait,
-            longest_hold: self.longest_hold,
+            claim_timeout: self.claim_timeout,
+            commit_timeout: self.commit_timeout,
+            longest_delay_in_memory: self.longest_delay_in_memory,
             lease,
             poll: self.poll,
             solitude: Solitude::new(concurrency.get()),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use inbox_core::{
-    Capabilities, ConsumerName, DedupKey, HandlerSpec, IdSource, Isolation, Learned, Needs,
+    Capabilities, ConsumerName, HandlerSpec, IdFrom, IdSource, Isolation, Learned, Needs,
     RetryDelays, broker_side_identifier,
 };
 
@@ -166,7 +166,7 @@ pub(crate) fn handlers(
                 ));
             }
         }
-        if let DedupKey::Header(name) = spec.key
+        if let IdFrom::Header(name) = spec.id
             && let Some(why) = broker_side_identifier(name)
         {
             problems.push(format!(
@@ -332,10 +332,7 @@ pub(crate) fn id_spaces(
 ) -> Vec<String> {
     let mut problems = Vec::new();
     let mut fed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for spec in specs
-        .iter()
-        .filter(|spec| spec.key != DedupKey::CloudEvents)
-    {
+    for spec in specs.iter().filter(|spec| spec.id != IdFrom::CloudEvents) {
         let of = sources
             .iter()
             .filter(|source| spec.from.is_empty() || spec.from.contains(&source.name.as_str()));
@@ -499,7 +496,7 @@ mod tests {
         let bad = spec("billing")
             .from(&["oders"])
             .isolation(Isolation::Serializable)
-            .key(DedupKey::Header("x-delivery-count"));
+            .id(IdFrom::Header("x-delivery-count"));
         let found = problems_of(&[bad], &["orders"]).join("\n");
         for word in ["`oders`", "`orders`", "serializable", "x-delivery-count"] {
             assert!(found.contains(word), "{word}: {found}");
@@ -566,7 +563,7 @@ mod tests {
         ] {
             let facts = SourceFacts {
                 id_sources: places,
-                ..source("orders")
+                ..queue("orders")
             };
             let found = sources(&[facts], &[spec("billing")]);
             assert!(found.len() == 1 && found[0].contains(word), "{found:?}");
@@ -583,11 +580,11 @@ mod tests {
         assert!(id_spaces(&one, &two, &shared).is_empty());
         let scoped = ["eu", "us"].map(|name| SourceFacts {
             id_scope: Some(name.to_owned()),
-            ..source(name)
+            ..queue(name)
         });
         assert!(id_spaces(&one, &scoped, &[]).is_empty());
         assert!(id_spaces(&[spec("billing").from(&["eu"])], &two, &[]).is_empty());
-        assert!(id_spaces(&[spec("billing").key(DedupKey::CloudEvents)], &two, &[]).is_empty());
+        assert!(id_spaces(&[spec("billing").id(IdFrom::CloudEvents)], &two, &[]).is_empty());
     }
 
     fn demands(retention: Duration) -> Demands {

@@ -44,9 +44,9 @@
 //! |---|---|---|
 //! | `attempts_exhausted`, `rejected`, `undecodable` | the handler could not | repair it, then replay |
 //! | `unknown_type` | no handler takes the type | register one, then replay: whoever takes the type gets it |
-//! | `held` | another message under its id is an open dead letter | decide which of both is right, discard the other, replay |
+//! | `blocked` | another message under its id is an open dead letter | decide which of both is right, discard the other, replay |
 //! | `invalid_id` | it cannot be told from other messages | send it again with an id, then discard |
-//! | `escaped` | the handler committed by itself, its effect may be half done | look at the data; replay by force, or discard |
+//! | `handler_committed` | the handler committed by itself, its effect may be half done | look at the data; replay by force, or discard |
 //! | `collision` | another message under its id was processed | repair the producer; replay by force, or discard |
 
 use std::fmt;
@@ -69,10 +69,10 @@ pub use inbox_core::{
 };
 
 /// How long an act waits for a copy of the message that is in work.
-const CLAIM_WAIT: Duration = Duration::from_secs(5);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a COMMIT may take before its outcome counts as unknown.
-const COMMIT_WAIT: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// When the server ends an act whose client is gone.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
@@ -335,7 +335,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ) -> Result<Self, DeadLetterError> {
         tables.check()?;
         let requisites = Requisites {
-            claim_wait: CLAIM_WAIT,
+            claim_timeout: CLAIM_TIMEOUT,
             longest_handler: Duration::ZERO,
             behind_pooler,
         };
@@ -367,7 +367,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let layout = Layout::<Db>::new(statements);
         let begin = layout.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
-            claim_wait: CLAIM_WAIT,
+            claim_timeout: CLAIM_TIMEOUT,
             idle_limit: IDLE_LIMIT,
         });
         Ok(Self {
@@ -439,7 +439,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// It gives up the promise for this message, so look first at what is in the database:
     ///
-    /// - `escaped`: the handler committed by itself. What it did until then is there, and is done again.
+    /// - `handler_committed`: the handler committed by itself. What it did until then is there, and is done again.
     /// - `collision`: the other message under the id was processed, and this one is processed too. From then on the id
     ///   stands for this one: another copy of the first is a duplicate, with another payload.
     /// - any other: whatever was processed under the id is done again.
@@ -514,7 +514,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 
     /// Deletes an entry, its message and the message's counted failures. `by` says who did it, for the log (1 to 255
-    /// bytes). A message that was discarded and comes again is a new message, unless its claim stays (`escaped`,
+    /// bytes). A message that was discarded and comes again is a new message, unless its claim stays (`handler_committed`,
     /// `collision`): then it is a duplicate. A replay that was queued before goes on.
     ///
     /// # Errors
@@ -739,13 +739,13 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             begin: &self.begin,
             claims: std::slice::from_ref(&claim),
         };
-        let limit = CLAIM_WAIT + STATEMENT_LIMIT;
+        let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
         let answers = limited(limit, "the claim", session.claim(&claims)).await?;
         if matches!(answers.as_slice(), [Claimed::Won { .. }]) {
             return Ok(true);
         }
         let keys = [key];
-        let dismissing = session.dismiss(&keys, None);
+        let dismissing = session.skip(&keys, None);
         let (existing, _) = limited(STATEMENT_LIMIT, "reading the claim", dismissing).await?;
         match existing.as_slice() {
             [Existing::Claim { .. }] => Ok(false),
@@ -800,7 +800,7 @@ fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), DeadLetterError> 
             Err(DeadLetterError::NeedsForce {
                 id,
                 reason,
-                why: if reason == DeadLetterReason::Escaped {
+                why: if reason == DeadLetterReason::HandlerCommitted {
                     "its handler committed by itself, so that its effect may be there already, whole or in part"
                 } else {
                     "another message under its id, with another payload, was processed"
@@ -853,7 +853,7 @@ async fn commit<Db: InboxDatabase>(
     session: &mut Session<Db>,
     id: i64,
 ) -> Result<(), DeadLetterError> {
-    match limited(COMMIT_WAIT, "COMMIT", session.commit()).await {
+    match limited(COMMIT_TIMEOUT, "COMMIT", session.commit()).await {
         Ok(()) => Ok(()),
         Err(Fault::Database(error)) if Db::is_known_rollback(&error) => Err(error.into()),
         Err(Fault::Database(error)) => Err(DeadLetterError::Unconfirmed {

@@ -69,7 +69,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         }
         let (done, undecided): (Jobs<Db>, Jobs<Db>) = jobs
             .into_iter()
-            .partition(|job| job.next(self.shared.longest_hold) == Next::Ack);
+            .partition(|job| job.next(self.shared.longest_delay_in_memory) == Next::Ack);
         self.shared.settle(undecided).await;
         self.unflushed.jobs.extend(done);
         for job in &mut self.unflushed.jobs {
@@ -87,7 +87,7 @@ impl<Db: InboxDatabase> Worker<Db> {
             return;
         }
         if let Some(mut session) = self.session.take() {
-            let flushing = limited(self.shared.commit_wait, "the flush", session.flush());
+            let flushing = limited(self.shared.commit_timeout, "the flush", session.flush());
             match flushing.await {
                 Ok(()) => {
                     self.session = Some(session);

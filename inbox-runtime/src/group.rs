@@ -13,8 +13,8 @@ use smallvec::{SmallVec, smallvec};
 use tracing::Instrument as _;
 
 use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, Counted, Done, ErrorClass, FailureText, HandlerSpec,
-    InboxDatabase, Sealed, Session, TraceOfClaim,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, FailureText,
+    FoundClaim, HandlerSpec, InboxDatabase, Session,
 };
 
 use crate::job::{Job, Outcome, Work};
@@ -288,13 +288,13 @@ impl<Db: InboxDatabase> Worker<Db> {
 
     /// Fence and COMMIT, and, where the session goes on with it, the claims of what comes next. Until COMMIT's answer
     /// is here its outcome is unknown, and unknown is never acked.
-    pub(crate) async fn seal(
+    pub(crate) async fn fence_and_commit(
         &mut self,
         session: &mut Session<Db>,
         spec: &HandlerSpec,
         keys: &[ClaimKey<'_>],
         have_failures: bool,
-    ) -> (Sealed, Option<Result<Vec<Claimed>, Fault>>) {
+    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, Fault>>) {
         self.look_ahead();
         let next_claims = self.next_claims();
         let next = next_claims.as_ref().map(NextClaims::claims);
@@ -304,22 +304,23 @@ impl<Db: InboxDatabase> Worker<Db> {
             isolation: spec.isolation,
             is_durable: self.unflushed.must_be_durable(keys.len(), next.is_some()),
         };
-        let limit = self.shared.commit_wait + self.wait_for(next.as_ref());
+        let limit = self.shared.commit_timeout + self.wait_for(next.as_ref());
         // A hung COMMIT (a missing synchronous standby) ends as "unknown", never with a cancel request, which could
         // turn it into a success that was not replicated.
-        let sealing = tokio::time::timeout(limit, session.seal(&done, next.as_ref())).await;
+        let sealing =
+            tokio::time::timeout(limit, session.fence_and_commit(&done, next.as_ref())).await;
         drop(next_claims);
         let Ok((sealed, answer)) = sealing else {
             self.give_back_ahead();
             let hung = |what| sqlx::Error::Protocol(format!("{what} took longer than its limit"));
             if session.may_have_committed() {
-                return (Sealed::Unknown(hung("COMMIT")), None);
+                return (CommitOutcome::Unknown(hung("COMMIT")), None);
             }
             // The database was not done with what came before.
             let unfinished = "a statement that the handler gave up waiting for";
-            return (Sealed::Unproven(hung(unfinished)), None);
+            return (CommitOutcome::Unproven(hung(unfinished)), None);
         };
-        if matches!(sealed, Sealed::Committed) {
+        if matches!(sealed, CommitOutcome::Committed) {
             self.unflushed.note_commit(done.is_durable);
         } else {
             // What follows on a failure can take as long as the handlers.
@@ -330,7 +331,7 @@ impl<Db: InboxDatabase> Worker<Db> {
 
     /// Ends a transaction in which every claim met an existing one, and goes on with what comes next. Answers for each
     /// claim; an error closes the session.
-    pub(crate) async fn dismiss(
+    pub(crate) async fn skip(
         &mut self,
         mut session: Session<Db>,
         claims: &[Claim<'_>],
@@ -343,7 +344,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         let next = next_claims.as_ref().map(NextClaims::claims);
         let limit = STATEMENT_LIMIT + self.wait_for(next.as_ref());
         let keys: Vec<ClaimKey<'_>> = claims.iter().map(Claim::key).collect();
-        let dismissing = session.dismiss(&keys, next.as_ref());
+        let dismissing = session.skip(&keys, next.as_ref());
         let dismissed = limited(limit, "reading the payload hash", dismissing).await;
         drop(next_claims);
         let (existing, claimed) = match dismissed {
@@ -389,7 +390,7 @@ impl<Db: InboxDatabase> Worker<Db> {
     }
 
     fn wait_for(&self, next: Option<&Claims<'_>>) -> Duration {
-        next.map_or(Duration::ZERO, |_| self.shared.claim_wait)
+        next.map_or(Duration::ZERO, |_| self.shared.claim_timeout)
     }
 
     /// Keeps the session for what was claimed with the last COMMIT, or for whatever comes.
@@ -515,7 +516,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         let (duplicates, winners): (Vec<usize>, Vec<usize>) =
             (0..size).partition(|member| is_duplicate[*member]);
         if winners.is_empty() {
-            let compared = self.dismiss(session, &group.claims(&duplicates)).await;
+            let compared = self.skip(session, &group.claims(&duplicates)).await;
             if compared.is_ok() && !group.is_split {
                 handler.sharing().note_end(size, begun.elapsed() < LONG);
             }
@@ -616,9 +617,11 @@ impl<Db: InboxDatabase> Worker<Db> {
         // What was taken back needs the session again.
         self.may_look_ahead &= taken_back.is_empty();
         let keys: Vec<ClaimKey<'_>> = winners.iter().map(|member| group.key(*member)).collect();
-        let (sealed, claimed) = self.seal(&mut session, &handler.spec, &keys, false).await;
+        let (sealed, claimed) = self
+            .fence_and_commit(&mut session, &handler.spec, &keys, false)
+            .await;
         match sealed {
-            Sealed::Committed => {
+            CommitOutcome::Committed => {
                 for member in &winners {
                     shared.hook.reach(Step::AfterCommit, group.id(*member));
                 }
@@ -628,12 +631,12 @@ impl<Db: InboxDatabase> Worker<Db> {
                     handler.sharing().note_end(size, begun.elapsed() < LONG);
                 }
             }
-            Sealed::Refused(error) => {
+            CommitOutcome::Refused(error) => {
                 let is_conflict = Db::classify(&error) == ErrorClass::Transient;
                 self.put_back(session).await;
                 return self.fall_back(group, &part, is_conflict).await;
             }
-            Sealed::Unknown(error) => {
+            CommitOutcome::Unknown(error) => {
                 drop(session);
                 // One stands for all: they were committed together or not at all.
                 let mark = group.members[winners[0]].mark.clone();
@@ -695,11 +698,11 @@ impl<Db: InboxDatabase> Worker<Db> {
         let trace = limited(
             STATEMENT_LIMIT,
             "reading the claim",
-            session.trace(group.key(claimed), Some(&mark)),
+            session.find_claim(group.key(claimed), Some(&mark)),
         )
         .await;
         match trace {
-            Ok(TraceOfClaim::Ours) => {
+            Ok(FoundClaim::Ours) => {
                 self.session = Some(session);
                 self.escape(group, *size, stands_apart).await;
             }
@@ -832,7 +835,8 @@ impl<Db: InboxDatabase> Shared<Db> {
         let is_careful = group.handler.sharing().is_careful();
         for member in winners {
             if is_careful
-                && let Err(error) = limited(STATEMENT_LIMIT, "a savepoint", session.step()).await
+                && let Err(error) =
+                    limited(STATEMENT_LIMIT, "a savepoint", session.savepoint()).await
             {
                 // Perhaps the handler before left the transaction unusable: each alone will tell.
                 return Called::Misconfigured(error.text());
@@ -848,7 +852,7 @@ impl<Db: InboxDatabase> Shared<Db> {
             if !is_careful || !called.is_of_its_message_alone() {
                 return called;
             }
-            let taking_back = session.take_back(group.key(*member));
+            let taking_back = session.roll_back_message(group.key(*member));
             if limited(STATEMENT_LIMIT, "a savepoint", taking_back)
                 .await
                 .is_err()

@@ -252,7 +252,7 @@ impl<Db: InboxDatabase> Job<Db> {
     pub(crate) fn must_park(
         &self,
         delay: Duration,
-        longest_hold: Duration,
+        longest_delay_in_memory: Duration,
         is_to_blame: bool,
     ) -> bool {
         let capabilities = &self.route.capabilities;
@@ -264,7 +264,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let outlasts_window = capabilities
             .settle_window
             .is_some_and(|window| self.received.elapsed() + delay >= window / 2);
-        !broker_can_wait && (delay > longest_hold || outlasts_window)
+        !broker_can_wait && (delay > longest_delay_in_memory || outlasts_window)
     }
 
     /// Whether the delivery can no longer be settled, so that another copy of it is on its way.
@@ -350,7 +350,7 @@ impl<Db: InboxDatabase> Job<Db> {
     /// The broker gets a delivery back only when that costs nothing: it can delay, no consumer keeps the message
     /// (a redelivery would have to find that out again), and it does not count a hand-back that is not the message's
     /// fault. Everything else is held here and re-entered from memory.
-    pub(crate) fn next(&self, longest_hold: Duration) -> Next {
+    pub(crate) fn next(&self, longest_delay_in_memory: Duration) -> Next {
         let Work::Shares(shares) = &self.work else {
             return Next::Ack;
         };
@@ -392,8 +392,8 @@ impl<Db: InboxDatabase> Job<Db> {
         if window.is_some_and(|window| self.received.elapsed() >= window) {
             return Next::HandBack { delay: None };
         }
-        let left = window.map_or(longest_hold, |window| {
-            longest_hold.min(window - self.received.elapsed())
+        let left = window.map_or(longest_delay_in_memory, |window| {
+            longest_delay_in_memory.min(window - self.received.elapsed())
         });
         Next::Hold {
             until: Instant::now() + delay.min(left),

@@ -102,12 +102,13 @@ pub use inbox_core::__private;
 #[doc(no_inline)]
 pub use inbox_core::{
     Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CallError, Capabilities,
-    ConsumerName, DecodeError, DedupKey, Deliveries, Delivery, Envelope, ExtractError, FromBatch,
+    ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError, FromBatch,
     FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
-    HandlerSpec, HandlerTx, Headers, IdSource, IdempotencyKey, InboxDatabase, Incoming, Isolation,
-    Learned, Message, MessageId, Messages, MigrationError, Needs, OrderBy, PublishError, Publisher,
-    Requirements, RetryDelays, SameDatabase, Savepoint, Settle, SettleError, SettleToken,
-    SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx, Verdict,
+    HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey, InboxDatabase, Incoming,
+    Isolation, Learned, Message, MessageId, Messages, MigrationError, Needs, OrderBy, PublishError,
+    Publisher, Requirements, RetryDelays, SameDatabase, Savepoint, Settle, SettleError,
+    SettleToken, SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx,
+    Verdict,
 };
 
 #[doc(inline)]

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::{
-    CallError, Claim, ClaimKey, Claimed, Claims, Counted, DeadLetter, DeadLetterReason, ErrorClass,
-    Existing, ExistingEntry, FailureText, HandlerError, IdProblem, InboxDatabase, Incoming, Kept,
-    MessageId, Sealed, Session, StateMap, TraceOfClaim, WaitingMessage,
+    CallError, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetter,
+    DeadLetterReason, ErrorClass, Existing, ExistingEntry, FailureText, FoundClaim, HandlerError,
+    IdProblem, InboxDatabase, Incoming, Kept, MessageId, Session, StateMap, WaitingMessage,
 };
 use tracing::Instrument as _;
 
@@ -299,7 +299,7 @@ impl<Db: InboxDatabase> Worker<Db> {
             None => job
                 .envelope
                 .identify(
-                    registered.spec.key,
+                    registered.spec.id,
                     &job.route.id_sources,
                     job.route.id_scope.as_deref(),
                 )
@@ -509,16 +509,18 @@ impl<Db: InboxDatabase> Worker<Db> {
         let keys = [attempt.key()];
         let have_failures = won.counted != Counted::default();
         let spec = &attempt.registered.spec;
-        let (sealed, claimed) = self.seal(&mut session, spec, &keys, have_failures).await;
+        let (sealed, claimed) = self
+            .fence_and_commit(&mut session, spec, &keys, have_failures)
+            .await;
         let failure = match sealed {
-            Sealed::Committed => {
+            CommitOutcome::Committed => {
                 shared.hook.reach(Step::AfterCommit, attempt.id.as_str());
                 self.go_on_with(session, claimed);
                 attempt.registered.tally.note_success();
                 attempt.note_start(false);
                 return Ending::Done(Outcome::Processed);
             }
-            Sealed::Refused(error) => {
+            CommitOutcome::Refused(error) => {
                 let failure = Failure {
                     cause: Some(Db::classify(&error)),
                     ..Failure::of_handler(FailureText::new(format!(
@@ -529,31 +531,31 @@ impl<Db: InboxDatabase> Worker<Db> {
                 let session = shared.rolled_back(session).await;
                 return self.failed(session, attempt, won, failure).await;
             }
-            Sealed::Aborted => Failure::of_handler(FailureText::new(format!(
+            CommitOutcome::Aborted => Failure::of_handler(FailureText::new(format!(
                 "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
                  return the error, or run what may fail in `tx.savepoint()`",
                 swallowed.as_deref().unwrap_or("the error is not known")
             ))),
-            Sealed::Gone => Failure::of_handler(FailureText::new(
+            CommitOutcome::Gone => Failure::of_handler(FailureText::new(
                 "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
                  statement that implies one), or removed or changed its claim; leave both to the runtime",
             )),
-            Sealed::Uneven(depth) => Failure::of_handler(FailureText::new(format!(
+            CommitOutcome::Uneven(depth) => Failure::of_handler(FailureText::new(format!(
                 "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
                  released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
             ))),
-            Sealed::Garbled => Failure::of_handler(FailureText::new(
+            CommitOutcome::Garbled => Failure::of_handler(FailureText::new(
                 "the handler left a statement half-read (a COPY), so the database's answers no longer belong to \
                  their statements; read it to its end",
             )),
-            Sealed::Unproven(error) => Failure {
+            CommitOutcome::Unproven(error) => Failure {
                 cause: Some(Db::classify(&error)),
                 ..Failure::of_handler(FailureText::of_error(&error))
             },
-            Sealed::Failed(error) => {
+            CommitOutcome::Failed(error) => {
                 return uncounted("ending the transaction", &Fault::Database(error));
             }
-            Sealed::Unknown(error) => {
+            CommitOutcome::Unknown(error) => {
                 drop(session);
                 let mark = won.mark.as_deref();
                 let ending = self.look_after_commit(attempt.key(), mark, &error).await;
@@ -586,12 +588,12 @@ impl<Db: InboxDatabase> Worker<Db> {
         let Ok(mut session) = self.new_session().await else {
             return ending;
         };
-        let tracing = session.trace(key, mark);
+        let tracing = session.find_claim(key, mark);
         // Whoever is cut off from the server may hold its transaction for long; so long waits a claim for it too.
-        let limit = STATEMENT_LIMIT.min(self.shared.claim_wait);
+        let limit = STATEMENT_LIMIT.min(self.shared.claim_timeout);
         let outcome = match limited(limit, "reading the claim", tracing).await {
-            Ok(TraceOfClaim::Ours) => Outcome::Processed,
-            Ok(TraceOfClaim::Foreign) => Outcome::Duplicate,
+            Ok(FoundClaim::Ours) => Outcome::Processed,
+            Ok(FoundClaim::Foreign) => Outcome::Duplicate,
             Ok(_) => {
                 self.session = Some(session);
                 return ending;
@@ -735,7 +737,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         attempt: &Attempt<'_, Db>,
         claim: &Claim<'_>,
     ) -> Ending {
-        match self.dismiss(session, std::slice::from_ref(claim)).await {
+        match self.skip(session, std::slice::from_ref(claim)).await {
             Ok(compared) => match compared.first() {
                 Some(Comparison::Collides) => self.keep_collision(attempt).await,
                 Some(one) => one.ending(),
@@ -787,14 +789,14 @@ impl<Db: InboxDatabase> Worker<Db> {
         let Some(mut session) = self.session_when_available().await else {
             return Ending::Stopping;
         };
-        let tracing = session.trace(attempt.key(), Some(mark));
+        let tracing = session.find_claim(attempt.key(), Some(mark));
         match limited(STATEMENT_LIMIT, "reading the claim", tracing).await {
-            Ok(TraceOfClaim::Ours) => {
+            Ok(FoundClaim::Ours) => {
                 self.session = Some(session);
                 let text = FailureText::new("It was an earlier run, which did not succeed.");
                 self.escaped(attempt, Failure::of_handler(text)).await
             }
-            Ok(TraceOfClaim::Foreign) => self.processed_elsewhere(session, attempt).await,
+            Ok(FoundClaim::Foreign) => self.processed_elsewhere(session, attempt).await,
             Ok(_) => {
                 self.session = Some(session);
                 Ending::InDoubt
@@ -864,12 +866,12 @@ impl<Db: InboxDatabase> Worker<Db> {
         match limited(
             STATEMENT_LIMIT,
             "reading the claim",
-            session.trace(attempt.key(), won.mark.as_deref()),
+            session.find_claim(attempt.key(), won.mark.as_deref()),
         )
         .await
         {
-            Ok(TraceOfClaim::Absent) => {}
-            Ok(TraceOfClaim::Ours) => {
+            Ok(FoundClaim::Absent) => {}
+            Ok(FoundClaim::Ours) => {
                 self.session = Some(session);
                 return self.escaped(attempt, failure).await;
             }
@@ -896,7 +898,7 @@ impl<Db: InboxDatabase> Worker<Db> {
                 let delay = backoff::elsewhere(attempt.uncounted_tries.saturating_add(1));
                 if !attempt
                     .job
-                    .must_park(delay, self.shared.longest_hold, false)
+                    .must_park(delay, self.shared.longest_delay_in_memory, false)
                 {
                     self.session = Some(session);
                     return Ending::Uncounted {
@@ -968,7 +970,10 @@ impl<Db: InboxDatabase> Worker<Db> {
         attempt: &Attempt<'_, Db>,
         delay: Duration,
     ) -> Ending {
-        if !attempt.job.must_park(delay, self.shared.longest_hold, true) {
+        if !attempt
+            .job
+            .must_park(delay, self.shared.longest_delay_in_memory, true)
+        {
             self.session = Some(session);
             return Ending::Failed { delay };
         }
@@ -1104,7 +1109,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         attempts: u32,
     ) -> Ending {
         let failure = Failure {
-            reason: DeadLetterReason::Held,
+            reason: DeadLetterReason::Blocked,
             ..Failure::of_handler(FailureText::new(
                 "another message under this id, with another payload, is an open dead letter; decide about both",
             ))
@@ -1196,7 +1201,7 @@ impl<Db: InboxDatabase> Worker<Db> {
             failure.text.as_str()
         ));
         let failure = Failure {
-            reason: DeadLetterReason::Escaped,
+            reason: DeadLetterReason::HandlerCommitted,
             text,
             ..failure
         };
@@ -1247,7 +1252,7 @@ impl<Db: InboxDatabase> Worker<Db> {
         let id = job
             .envelope
             .identify(
-                inbox_core::DedupKey::MessageId,
+                inbox_core::IdFrom::MessageId,
                 &job.route.id_sources,
                 job.route.id_scope.as_deref(),
             )
@@ -1505,7 +1510,7 @@ impl<Db: InboxDatabase> Shared<Db> {
         begin: &Arc<str>,
         claims: &[Claim<'_>],
     ) -> Opened<Db, Vec<Claimed>> {
-        let limit = self.claim_wait + STATEMENT_LIMIT;
+        let limit = self.claim_timeout + STATEMENT_LIMIT;
         let claims = Claims { begin, claims };
         let answer = limited(limit, "the claim", session.claim(&claims)).await;
         Opened { session, answer }
@@ -1514,7 +1519,7 @@ impl<Db: InboxDatabase> Shared<Db> {
     /// COMMIT with its own limit: a hung one (a missing synchronous standby) ends as "unknown", never with a
     /// cancel request, which could turn it into a success that was not replicated.
     async fn commit(&self, session: &mut Session<Db>) -> Committed {
-        match limited(self.commit_wait, "COMMIT", session.commit()).await {
+        match limited(self.commit_timeout, "COMMIT", session.commit()).await {
             Ok(()) => Committed::Yes,
             Err(Fault::Database(error)) if Db::is_known_rollback(&error) => Committed::No(error),
             Err(fault) => Committed::Unknown(fault.text().as_str().to_owned()),

@@ -43,9 +43,9 @@ pub(crate) struct Shared<Db: InboxDatabase> {
     pub(crate) concurrency: usize,
     /// The text that begins a transaction of our own bookkeeping.
     pub(crate) begin: Arc<str>,
-    pub(crate) claim_wait: Duration,
-    pub(crate) commit_wait: Duration,
-    pub(crate) longest_hold: Duration,
+    pub(crate) claim_timeout: Duration,
+    pub(crate) commit_timeout: Duration,
+    pub(crate) longest_delay_in_memory: Duration,
     /// For how long a message that waits in the database is in the hands of one worker.
     pub(crate) lease: Duration,
     /// How often the database is looked at for messages that are due.
@@ -201,9 +201,9 @@ impl<Db: InboxDatabase> Worker<Db> {
 
     /// Takes back now what the last handler may have left on the session, so that the next message does not wait for it.
     /// A session with which that fails is closed.
-    async fn tidy(&mut self) {
+    async fn clean_up(&mut self) {
         if let Some(mut session) = self.session.take()
-            && let Ok(Ok(())) = tokio::time::timeout(RELEASE_LIMIT, session.tidy()).await
+            && let Ok(Ok(())) = tokio::time::timeout(RELEASE_LIMIT, session.clean_up()).await
         {
             self.session = Some(session);
         }
@@ -234,7 +234,7 @@ impl<Db: InboxDatabase> Worker<Db> {
                 () = tokio::time::sleep(pause) => {}
             }
             if pause == BREATH {
-                self.tidy().await;
+                self.clean_up().await;
             } else {
                 self.release().await;
             }
@@ -360,7 +360,7 @@ impl<Db: InboxDatabase> Shared<Db> {
         for mut job in jobs {
             // What is next in its lane need not wait for the broker.
             job.turn = None;
-            match job.next(self.longest_hold) {
+            match job.next(self.longest_delay_in_memory) {
                 Next::Ack => {
                     self.hook.reach(
                         Step::BeforeAck,

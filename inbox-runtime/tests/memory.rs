@@ -69,7 +69,7 @@ fn id(delivery: &Delivery) -> &str {
 #[tokio::test(start_paused = true)]
 async fn a_message_is_gone_once_it_is_acked() {
     let broker = broker_with(&["a"]);
-    let mut assignment = open(&broker.source(QUEUE), 4).await;
+    let mut assignment = open(&broker.queue(QUEUE), 4).await;
     let delivery = next(&mut assignment).await;
     assert_eq!(delivery.envelope, message("a"));
     assert!(!delivery.redelivered);
@@ -97,7 +97,7 @@ async fn a_message_is_gone_once_it_is_acked() {
 #[tokio::test(start_paused = true)]
 async fn a_waiting_source_wakes_up_for_a_message() {
     let broker = MemoryBroker::new();
-    let mut assignment = open(&broker.source(QUEUE), 1).await;
+    let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let waiting = tokio::spawn(async move { next(&mut assignment).await });
     tokio::task::yield_now().await;
     Publisher::publish(&broker, QUEUE, &message("a"))
@@ -109,7 +109,7 @@ async fn a_waiting_source_wakes_up_for_a_message() {
 #[tokio::test(start_paused = true)]
 async fn never_more_than_the_prefetch_is_unsettled() {
     let broker = broker_with(&["a", "b", "c", "d"]);
-    let mut assignment = open(&broker.source(QUEUE), 2).await;
+    let mut assignment = open(&broker.queue(QUEUE), 2).await;
     let first = next(&mut assignment).await;
     let _second = next(&mut assignment).await;
     assert!(nothing_comes(&mut assignment).await);
@@ -125,14 +125,14 @@ async fn never_more_than_the_prefetch_is_unsettled() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
     let broker = broker_with(&["a", "b", "c"]);
-    let mut assignment = open(&broker.source(QUEUE), 3).await;
+    let mut assignment = open(&broker.queue(QUEUE), 3).await;
     let first = next(&mut assignment).await;
     let second = next(&mut assignment).await;
     settle(&assignment, first.token, Verdict::Ack)
         .await
         .unwrap();
     drop(assignment);
-    let mut assignment = open(&broker.source(QUEUE), 3).await;
+    let mut assignment = open(&broker.queue(QUEUE), 3).await;
     let again = next(&mut assignment).await;
     assert_eq!(id(&again), "b");
     assert!(again.redelivered);
@@ -150,8 +150,8 @@ async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
 #[tokio::test(start_paused = true)]
 async fn several_sources_share_a_queue() {
     let broker = broker_with(&["a", "b"]);
-    let mut one = open(&broker.source(QUEUE), 1).await;
-    let mut other = open(&broker.source(QUEUE), 1).await;
+    let mut one = open(&broker.queue(QUEUE), 1).await;
+    let mut other = open(&broker.queue(QUEUE), 1).await;
     assert_eq!(id(&next(&mut one).await), "a");
     assert_eq!(id(&next(&mut other).await), "b");
 }
@@ -159,7 +159,7 @@ async fn several_sources_share_a_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_hand_back_waits_for_its_delay() {
     let broker = broker_with(&["a", "b"]);
-    let mut assignment = open(&broker.source(QUEUE), 1).await;
+    let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let started = Instant::now();
     let delivery = next(&mut assignment).await;
     let delay = Some(Duration::from_secs(30));
@@ -180,7 +180,7 @@ async fn a_hand_back_waits_for_its_delay() {
 async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
     let broker = broker_with(&["a"]);
     let source = broker
-        .source(QUEUE)
+        .queue(QUEUE)
         .behave_as(Capabilities::new().longest_delay(Duration::from_secs(5)));
     let mut assignment = open(&source, 1).await;
     let started = Instant::now();
@@ -197,7 +197,7 @@ async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
 async fn a_broker_without_delays_redelivers_at_once() {
     let broker = broker_with(&["a", "b"]);
     let source = broker
-        .source(QUEUE)
+        .queue(QUEUE)
         .behave_as(Capabilities::new())
         .uncounted();
     assert!(source.capabilities().counts_hand_backs);
@@ -217,7 +217,7 @@ async fn a_broker_without_delays_redelivers_at_once() {
 async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
     let broker = broker_with(&["a"]);
     let source = broker
-        .source(QUEUE)
+        .queue(QUEUE)
         .behave_as(Capabilities::new().settle_window(Duration::from_secs(10)));
     let mut assignment = open(&source, 1).await;
     let started = Instant::now();
@@ -240,7 +240,7 @@ async fn a_lost_ack_brings_the_message_again() {
     for how in [LostAck::Silently, LostAck::Gone] {
         let broker = broker_with(&["a"]);
         broker.lose_ack(QUEUE, "a", 2, how);
-        let mut assignment = open(&broker.source(QUEUE), 1).await;
+        let mut assignment = open(&broker.queue(QUEUE), 1).await;
         let first = next(&mut assignment).await;
         settle(&assignment, first.token, HAND_BACK).await.unwrap();
         let second = next(&mut assignment).await;
@@ -266,7 +266,7 @@ async fn a_lost_ack_brings_the_message_again() {
 async fn a_connection_that_breaks_during_an_ack_gives_back_everything() {
     let broker = broker_with(&["a", "b"]);
     broker.lose_next_acks(QUEUE, 1, LostAck::Disconnect);
-    let mut assignment = open(&broker.source(QUEUE), 2).await;
+    let mut assignment = open(&broker.queue(QUEUE), 2).await;
     let first = next(&mut assignment).await;
     let second = next(&mut assignment).await;
     for token in [first.token, second.token] {
@@ -276,7 +276,7 @@ async fn a_connection_that_breaks_during_an_ack_gives_back_everything() {
         ));
     }
     assert!(assignment.deliveries.next().await.is_err());
-    let mut assignment = open(&broker.source(QUEUE), 2).await;
+    let mut assignment = open(&broker.queue(QUEUE), 2).await;
     let ids = [next(&mut assignment).await, next(&mut assignment).await];
     assert_eq!(ids.iter().map(id).collect::<Vec<_>>(), ["a", "b"]);
     assert!(ids.iter().all(|delivery| delivery.redelivered));
@@ -287,7 +287,7 @@ async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
     let broker = MemoryBroker::new();
     broker.publish_copies(QUEUE, message("a"), 3);
     broker.publish_repeated(QUEUE, message("b"), 3);
-    let mut assignment = open(&broker.source(QUEUE), 4).await;
+    let mut assignment = open(&broker.queue(QUEUE), 4).await;
     let mut tokens = Vec::new();
     for _ in 0..3 {
         let delivery = next(&mut assignment).await;
@@ -315,7 +315,7 @@ async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
 async fn the_order_can_be_changed() {
     let broker = broker_with(&["a", "b", "c", "d"]);
     broker.reorder(QUEUE, &["c", "a"]);
-    let mut assignment = open(&broker.source(QUEUE), 4).await;
+    let mut assignment = open(&broker.queue(QUEUE), 4).await;
     let mut order = Vec::new();
     for _ in 0..4 {
         order.push(id(&next(&mut assignment).await).to_owned());
@@ -325,7 +325,7 @@ async fn the_order_can_be_changed() {
     let shuffled = |seed: u64| async move {
         let broker = broker_with(&["a", "b", "c", "d", "e", "f", "g", "h"]);
         broker.shuffle(QUEUE, seed);
-        let mut assignment = open(&broker.source(QUEUE), 8).await;
+        let mut assignment = open(&broker.queue(QUEUE), 8).await;
         let mut order = String::new();
         for _ in 0..8 {
             order.push_str(id(&next(&mut assignment).await));
@@ -340,8 +340,8 @@ async fn the_order_can_be_changed() {
 async fn a_broken_connection_ends_the_assignment_and_voids_its_tokens() {
     let broker = broker_with(&["a"]);
     broker.publish("other", message("z"));
-    let mut assignment = open(&broker.source(QUEUE), 1).await;
-    let mut other = open(&broker.source("other"), 1).await;
+    let mut assignment = open(&broker.queue(QUEUE), 1).await;
+    let mut other = open(&broker.queue("other"), 1).await;
     let delivery = next(&mut assignment).await;
     assert!(!assignment.settle.is_gone());
     broker.disconnect(QUEUE);
@@ -358,13 +358,13 @@ async fn a_broken_connection_ends_the_assignment_and_voids_its_tokens() {
     assert!(other.deliveries.next().await.is_err());
 
     broker.fail_open(QUEUE, 2);
-    let source = broker.source(QUEUE);
+    let source = broker.queue(QUEUE);
     for _ in 0..2 {
         assert!(source.open(NonZeroUsize::MIN).await.is_err());
     }
     assert!(next(&mut open(&source, 1).await).await.redelivered);
     assert!(
-        next(&mut open(&broker.source("other"), 1).await)
+        next(&mut open(&broker.queue("other"), 1).await)
             .await
             .redelivered
     );
@@ -373,7 +373,7 @@ async fn a_broken_connection_ends_the_assignment_and_voids_its_tokens() {
 #[tokio::test(start_paused = true)]
 async fn a_stopped_assignment_still_settles_what_it_took() {
     let broker = broker_with(&["a", "b"]);
-    let mut assignment = open(&broker.source(QUEUE), 2).await;
+    let mut assignment = open(&broker.queue(QUEUE), 2).await;
     let delivery = next(&mut assignment).await;
     assignment.deliveries.stop().await;
     assert!(assignment.deliveries.next().await.unwrap().is_none());
@@ -387,7 +387,7 @@ async fn a_stopped_assignment_still_settles_what_it_took() {
 #[tokio::test(start_paused = true)]
 async fn settling_a_delivery_twice_is_seen() {
     let broker = broker_with(&["a", "b"]);
-    let mut assignment = open(&broker.source(QUEUE), 1).await;
+    let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let delivery = next(&mut assignment).await;
     let forged = SettleToken::new(delivery.token.number());
     settle(&assignment, delivery.token, Verdict::Ack)
@@ -405,7 +405,7 @@ async fn settling_a_delivery_twice_is_seen() {
 async fn a_limit_drops_what_comes_back_too_often() {
     let broker = broker_with(&["a"]);
     broker.limit_deliveries(QUEUE, 2);
-    let mut assignment = open(&broker.source(QUEUE), 1).await;
+    let mut assignment = open(&broker.queue(QUEUE), 1).await;
     for _ in 0..3 {
         let delivery = next(&mut assignment).await;
         settle(&assignment, delivery.token, HAND_BACK)
@@ -420,7 +420,7 @@ async fn a_limit_drops_what_comes_back_too_often() {
 #[tokio::test(start_paused = true)]
 async fn no_delivery_is_lost_with_a_dropped_future() {
     let broker = MemoryBroker::new();
-    let mut assignment = open(&broker.source(QUEUE), 100).await;
+    let mut assignment = open(&broker.queue(QUEUE), 100).await;
     let publisher = broker.clone();
     let publishing = tokio::spawn(async move {
         for n in 0..50 {
@@ -442,6 +442,6 @@ async fn no_delivery_is_lost_with_a_dropped_future() {
 #[test]
 fn wrong_settings_are_named() {
     let broker = MemoryBroker::new();
-    assert!(broker.source(QUEUE).problems().is_empty());
-    assert!(broker.source("").problems()[0].contains("MemoryBroker::source"));
+    assert!(broker.queue(QUEUE).problems().is_empty());
+    assert!(broker.queue("").problems()[0].contains("MemoryBroker::queue"));
 }

@@ -481,11 +481,10 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
     let properties = BasicProperties::default().with_headers(headers);
     server.publish(&queue, b"{}", properties).await;
     let delivery = next(&mut assignment).await;
-    let problem = delivery.envelope.identify(
-        inbox_runtime::DedupKey::MessageId,
-        &source.id_sources(),
-        None,
-    );
+    let problem =
+        delivery
+            .envelope
+            .identify(inbox_runtime::IdFrom::MessageId, &source.id_sources(), None);
     assert!(
         matches!(&problem, Err(IdProblem::Missing { looked_at }) if looked_at.contains("x-event-id")),
         "{problem:?}"
@@ -514,11 +513,9 @@ async fn no_message_is_too_odd_to_be_delivered() {
     server.publish_ids(&queue, &["ordinary"]).await;
 
     let odd = next(&mut assignment).await;
-    let problem = odd.envelope.identify(
-        inbox_runtime::DedupKey::MessageId,
-        &source.id_sources(),
-        None,
-    );
+    let problem =
+        odd.envelope
+            .identify(inbox_runtime::IdFrom::MessageId, &source.id_sources(), None);
     assert!(
         matches!(problem, Err(IdProblem::Invalid { .. })),
         "{problem:?}"

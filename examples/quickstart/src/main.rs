@@ -117,7 +117,7 @@ async fn run(options: &Options) -> Result<bool, String> {
     for _ in 0..2 {
         let troubles = Arc::clone(&troubles);
         let inbox = Inbox::builder(pool.clone())
-            .source(QUEUE, broker.source(QUEUE))
+            .source(QUEUE, broker.queue(QUEUE))
             .register(book::handler())
             .prefetch(4)
             .on_step(move |step, id| {

@@ -284,7 +284,7 @@ mod common {
     pub(in crate::db) fn holds() -> String {
         format!(
             "reason NOT IN ('{}', '{}')",
-            DeadLetterReason::Escaped,
+            DeadLetterReason::HandlerCommitted,
             DeadLetterReason::Collision
         )
     }

@@ -130,7 +130,7 @@ pub trait InboxDatabase: MessageStore + DeadLetterStore + Retention {
 
     /// Takes back what a handler may have left on a session, between two transactions while nobody waits: the next one need
     /// not begin with that then. Where this does nothing, each transaction does.
-    fn tidy(
+    fn clean_up(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
         _guard: &mut Self::Guard,
@@ -162,27 +162,27 @@ pub trait InboxDatabase: MessageStore + DeadLetterStore + Retention {
     /// that fails keeps the COMMIT from happening.
     ///
     /// `next` is claimed as soon as this is committed, and only then: an error of it belongs to it.
-    fn seal(
+    fn fence_and_commit(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         guard: &mut Self::Guard,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> impl Future<Output = (Sealed, Option<Result<Vec<Claimed>, sqlx::Error>>)> + Send;
+    ) -> impl Future<Output = (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>)> + Send;
 
-    /// Whether COMMIT may have been sent when the last [`seal`](InboxDatabase::seal) was given up, or only what comes before it.
+    /// Whether COMMIT may have been sent when the last [`fence_and_commit`](InboxDatabase::fence_and_commit) was given up, or only what comes before it.
     #[must_use]
     fn may_have_committed(guard: &Self::Guard) -> bool;
 
     /// Begins the work on the next message of several in the open transaction: from here on it can be
-    /// [taken back](InboxDatabase::take_back) alone.
-    fn step(
+    /// [taken back](InboxDatabase::roll_back_message) alone.
+    fn savepoint(
         conn: &mut Self::Connection,
         guard: &mut Self::Guard,
     ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
 
-    /// Takes back what was done since the last [`step`](InboxDatabase::step), and the claim of its message.
-    fn take_back(
+    /// Takes back what was done since the last [`step`](InboxDatabase::savepoint), and the claim of its message.
+    fn roll_back_message(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         guard: &mut Self::Guard,
@@ -220,7 +220,7 @@ pub trait InboxDatabase: MessageStore + DeadLetterStore + Retention {
         clippy::type_complexity,
         reason = "two answers, each of which can fail"
     )]
-    fn dismiss(
+    fn skip(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         guard: &mut Self::Guard,
@@ -242,12 +242,12 @@ pub trait InboxDatabase: MessageStore + DeadLetterStore + Retention {
     ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
 
     /// Whether a claim is committed, and whether by the transaction that left `mark`.
-    fn trace(
+    fn find_claim(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         key: ClaimKey<'_>,
         mark: Option<&str>,
-    ) -> impl Future<Output = Result<TraceOfClaim, sqlx::Error>> + Send;
+    ) -> impl Future<Output = Result<FoundClaim, sqlx::Error>> + Send;
 
     /// Deletes a claim, in the open transaction, and answers whether that took one away.
     fn delete_claim(
@@ -427,7 +427,7 @@ pub enum Claimed {
         counted: Counted,
         /// Whether this consumer keeps the message elsewhere, as far as the claim can see.
         kept: Option<Kept>,
-        /// What [`InboxDatabase::trace`] recognises this transaction by.
+        /// What [`InboxDatabase::find_claim`] recognises this transaction by.
         mark: Option<String>,
     },
     /// The message was processed before, if its claim is there: [`InboxDatabase::existing`] tells. Without that
@@ -484,7 +484,7 @@ impl Kept {
 /// What became of the transaction of a handler that returned `Ok`.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Sealed {
+pub enum CommitOutcome {
     /// Claim and effect are durable.
     Committed,
     /// A failed statement had aborted it: COMMIT would have rolled back, and said nothing.
@@ -509,7 +509,7 @@ pub enum Sealed {
 /// What is known of a claim after its transaction was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum TraceOfClaim {
+pub enum FoundClaim {
     /// No committed claim is visible. While a COMMIT may be in flight, this proves nothing.
     Absent,
     /// The claim is committed, by the transaction in question as far as the database can tell.
@@ -536,7 +536,7 @@ pub enum ErrorClass {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Requisites {
     /// How long a claim may wait for a copy in work elsewhere.
-    pub claim_wait: Duration,
+    pub claim_timeout: Duration,
     /// The longest time limit of a handler.
     pub longest_handler: Duration,
     /// Whether a pooler may give each transaction another session of the server.

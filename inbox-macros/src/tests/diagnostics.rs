@@ -806,10 +806,10 @@ fn a_key_has_one_of_four_forms() {
 fn a_key_that_is_no_literal_is_shown_as_one() {
     for (value, help) in [
         ("message_id", r#"write `key = "message_id"`"#),
-        ("DedupKey::CloudEvents", r#"write `key = "cloudevents"`"#),
+        ("IdFrom::CloudEvents", r#"write `key = "cloudevents"`"#),
         ("header(\"x-id\")", r#"write `key = "header:x-id"`"#),
         (
-            "DedupKey::Payload(\"/order/id\")",
+            "IdFrom::Payload(\"/order/id\")",
             r#"write `key = "payload:/order/id"`"#,
         ),
         ("header(NAME)", r#"write `key = "message_id"`"#),

@@ -7,7 +7,7 @@ use crate::options::{AttrOption, snake_case};
 use crate::suggest;
 use syn::{Expr, LitStr};
 
-pub(crate) enum DedupKey {
+pub(crate) enum IdFrom {
     MessageId,
     CloudEvents,
     At(Place),
@@ -115,7 +115,7 @@ const NO_IDENTITY: [(&str, &[&str]); 6] = [
     ),
 ];
 
-impl DedupKey {
+impl IdFrom {
     pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
         let instead = place::called(value)
             .or_else(|| {
@@ -147,10 +147,10 @@ impl DedupKey {
     }
 }
 
-fn plain(text: &LitStr, given: &str) -> Result<DedupKey, Finding> {
+fn plain(text: &LitStr, given: &str) -> Result<IdFrom, Finding> {
     match given {
-        "message_id" => return Ok(DedupKey::MessageId),
-        "cloudevents" => return Ok(DedupKey::CloudEvents),
+        "message_id" => return Ok(IdFrom::MessageId),
+        "cloudevents" => return Ok(IdFrom::CloudEvents),
         _ => {}
     }
     if given.trim().is_empty() {

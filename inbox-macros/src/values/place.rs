@@ -106,7 +106,7 @@ pub(crate) fn meant(given: &str) -> Option<String> {
     (lower.starts_with("x-") || lower.starts_with("ce-")).then(|| format!("header:{given}"))
 }
 
-/// What `header("x-event-id")` or `DedupKey::Payload("/id")` is meant to be.
+/// What `header("x-event-id")` or `IdFrom::Payload("/id")` is meant to be.
 pub(crate) fn called(value: &Expr) -> Option<String> {
     let Expr::Call(call) = literal::peel(value) else {
         return None;

@@ -44,7 +44,7 @@ const LONGEST_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
 /// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
 /// broker.lose_ack("orders", "order-1", 1, LostAck::Silently);
 ///
-/// let mut assignment = broker.source("orders").open(NonZeroUsize::MIN).await?;
+/// let mut assignment = broker.queue("orders").open(NonZeroUsize::MIN).await?;
 /// for redelivered in [false, true] {
 ///     let delivery = assignment.deliveries.next().await?.expect("a delivery");
 ///     assert_eq!(delivery.redelivered, redelivered);
@@ -226,7 +226,7 @@ impl MemoryBroker {
     /// A source that consumes a queue. Any number of sources may consume the same one; each message goes to
     /// one of them.
     #[must_use]
-    pub fn source(&self, queue: &str) -> MemorySource {
+    pub fn queue(&self, queue: &str) -> MemorySource {
         MemorySource {
             broker: self.clone(),
             queue: queue.to_owned(),
@@ -719,7 +719,7 @@ impl Source for MemorySource {
         let mut problems = Vec::new();
         if self.queue.is_empty() {
             problems.push(
-                "the queue of a memory source has no name: name it in `MemoryBroker::source`"
+                "the queue of a memory source has no name: name it in `MemoryBroker::queue`"
                     .to_owned(),
             );
         }

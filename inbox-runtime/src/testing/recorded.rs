@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, DedupKey, Deliveries, Delivery, IdSource, Learned, Needs, Settle,
+    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Settle,
     SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
@@ -247,7 +247,7 @@ impl Deliveries for RecordedDeliveries {
         if let Some(delivery) = &next {
             let id = delivery
                 .envelope
-                .identify(DedupKey::MessageId, &self.id_sources, None);
+                .identify(IdFrom::MessageId, &self.id_sources, None);
             let id = id.map(|id| id.to_string()).unwrap_or_default();
             self.names
                 .lock()

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, Done, InboxDatabase as _, Isolation, Layout, Requisites,
-    Sealed, Session, Tables, TransactionOptions,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, InboxDatabase as _, Isolation, Layout,
+    Requisites, Session, Tables, TransactionOptions,
 };
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use tokio::task::JoinSet;
@@ -160,11 +160,11 @@ async fn sharing(setting: &Setting, size: usize, is_set_based: bool) -> Result<T
 pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,
-        claim_wait: Duration::from_secs(5),
+        claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
     let requisites = Requisites {
-        claim_wait: options.claim_wait,
+        claim_timeout: options.claim_timeout,
         longest_handler: Duration::from_secs(30),
         behind_pooler: false,
     };
@@ -197,8 +197,8 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
                         isolation: Isolation::ReadCommitted,
                         is_durable: true,
                     };
-                    match session.seal(&done, None).await {
-                        (Sealed::Committed, _) => {}
+                    match session.fence_and_commit(&done, None).await {
+                        (CommitOutcome::Committed, _) => {}
                         (other, _) => return Err(format!("not committed: {other:?}").into()),
                     }
                 } else {

@@ -106,7 +106,7 @@ pub(crate) async fn preloaded(setting: &Setting, mode: Mode) -> Result<Taken> {
 /// The source is the in-memory broker, which keeps books on every delivery.
 pub(crate) async fn memory_broker(setting: &Setting) -> Result<Taken> {
     let broker = filled(&setting.work);
-    let inbox = inbox(&setting.pool, broker.source(QUEUE), setting.concurrency, 1)
+    let inbox = inbox(&setting.pool, broker.queue(QUEUE), setting.concurrency, 1)
         .build()
         .await?;
     let done = broker.until_idle();
@@ -143,7 +143,7 @@ fn filled(work: &Work) -> MemoryBroker {
 /// What a source of the benchmark gives on its own: taken and acked one by one, with no inbox and no database.
 pub(crate) async fn source_alone(memory_broker: bool, work: &Arc<Work>) -> Result<Taken> {
     let source: Box<dyn Source> = if memory_broker {
-        Box::new(filled(work).source(QUEUE))
+        Box::new(filled(work).queue(QUEUE))
     } else {
         Box::new(Preloaded::new(work))
     };

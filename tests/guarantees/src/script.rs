@@ -239,7 +239,7 @@ impl Stage {
     ) -> Self {
         let broker = MemoryBroker::new();
         let builder = Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(handler)
             .state(script.clone())
             .concurrency(1)

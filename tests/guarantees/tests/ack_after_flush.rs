@@ -62,7 +62,7 @@ fn impatient_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
 /// Two workers that ack after a flush.
 async fn start(sandbox: &Sandbox<Postgres>, broker: &MemoryBroker, script: Script) -> Running {
     let inbox = Inbox::builder(impatient_pool(sandbox))
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .serve(charge::handler())
         .state(script)
         .concurrency(2)
@@ -216,7 +216,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
     let inbox = Inbox::builder(impatient_pool(&sandbox))
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .serve(charge::handler())
         .state(script.clone())
         .concurrency(1)
@@ -298,7 +298,7 @@ async fn a_database_that_flushes_every_commit_refuses_the_option() {
     let sandbox = Sqlite::fresh(2).await;
     let broker = MemoryBroker::new();
     let refused = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .ack_after_flush()
         .build()
         .await

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Claim, ClaimKey, Claimed, Claims, Deliveries, Delivery, Done,
-    IdSource, InboxDatabase as _, Isolation, Layout, Requisites, Sealed, Session, Settle,
+    Assignment, Capabilities, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Deliveries,
+    Delivery, Done, IdSource, InboxDatabase as _, Isolation, Layout, Requisites, Session, Settle,
     SettleError, SettleToken, Source, SourceError, Tables, TransactionOptions, Verdict,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
@@ -207,11 +207,11 @@ async fn once(conn: &mut PgConnection, message: &Envelope) -> Result<(), Handler
 async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,
-        claim_wait: Duration::from_secs(5),
+        claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
     let requisites = Requisites {
-        claim_wait: options.claim_wait,
+        claim_timeout: options.claim_timeout,
         longest_handler: Duration::from_secs(30),
         behind_pooler: false,
     };
@@ -262,8 +262,8 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
             begin: &begin,
             claims,
         });
-        let (sealed, won) = session.seal(&done, next.as_ref()).await;
-        assert!(matches!(sealed, Sealed::Committed));
+        let (sealed, won) = session.fence_and_commit(&done, next.as_ref()).await;
+        assert!(matches!(sealed, CommitOutcome::Committed));
         claimed = won.is_some();
     }
     session.release().await;

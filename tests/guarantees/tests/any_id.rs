@@ -131,7 +131,7 @@ on_each_database! {
                 broker.shuffle("orders", seed);
             }
             let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .register(charge::handler())
                 .concurrency(1)
                 .prefetch(64)

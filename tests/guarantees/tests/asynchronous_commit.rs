@@ -32,7 +32,7 @@ async fn starting_with_asynchronous_commit_warns_once_and_names_the_setting() {
     let broker = MemoryBroker::new();
     let build = |pool: &sqlx::PgPool| {
         Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .build()
     };

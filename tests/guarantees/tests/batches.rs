@@ -157,7 +157,7 @@ impl<Db: TestDatabase> Ledger<Db> {
             broker.publish("orders", message);
         }
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(handler)
             .state(calls.clone())
             .concurrency(1)
@@ -323,7 +323,7 @@ on_each_database! {
                 let calls = Calls::with("m-40", Does::Commit);
                 let ledger = Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
                 all_acked(&ledger.broker).await;
-                let told = "SELECT message_id FROM inbox_dead_letters WHERE reason = 'escaped'";
+                let told = "SELECT message_id FROM inbox_dead_letters WHERE reason = 'handler_committed'";
                 let told = Db::texts(&ledger.sandbox.pool, told).await;
                 assert!(told.contains(&id(40)), "{told:?}");
                 for number in 0..MANY {
@@ -457,7 +457,7 @@ where
         broker.publish_copies("orders", message(number), copies);
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .register(handler)
         .concurrency(workers::<H::Db>(4))
         .build()

@@ -59,7 +59,7 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
         broker.publish("orders", message);
     }
     let builder = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .concurrency(1)
         .poll_interval(Duration::from_millis(20))
         .prefetch(32);
@@ -209,7 +209,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(fail_before_another::handler())
             .state(Arc::new(Elsewhere(sandbox.another_pool(2).await)))
             .concurrency(1)

@@ -33,7 +33,7 @@ struct Keeper<'a, Db: TestDatabase> {
 impl<'a, Db: TestDatabase> Keeper<'a, Db> {
     async fn new(sandbox: &'a Sandbox<Db>) -> Self {
         let requisites = Requisites {
-            claim_wait: Duration::from_secs(5),
+            claim_timeout: Duration::from_secs(5),
             longest_handler: Duration::from_secs(30),
             behind_pooler: false,
         };
@@ -120,7 +120,7 @@ struct Repairable {
 
 fn inbox<Db: TestDatabase>(sandbox: &Sandbox<Db>, broker: &MemoryBroker) -> InboxBuilder<Db> {
     Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .poll_interval(Duration::from_millis(20))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
@@ -181,9 +181,9 @@ on_each_database! {
         assert_eq!(of(new().consumer("billing")).await.len(), every(2));
         assert_eq!(of(new().consumer("bill")).await.len(), 0);
         assert_eq!(of(new().reason(DeadLetterReason::Rejected)).await.len(), every(4));
-        assert_eq!(of(new().source("shop")).await.len(), every(5));
+        assert_eq!(of(new().queue("shop")).await.len(), every(5));
         assert_eq!(of(new().message_type("OrderPlaced")).await.len(), every(3));
-        let one = of(new().message_id("m-60").consumer("billing").source("shop").message_type("OrderPlaced")).await;
+        let one = of(new().message_id("m-60").consumer("billing").queue("shop").message_type("OrderPlaced")).await;
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].failure, "failure 60");
         assert_eq!(one[0].payload_bytes, order("m-60").payload.len() as u64);
@@ -223,7 +223,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(fail::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let mut published = Envelope::new(r#"{"account":"a\u0000b","amount":1}"#)
@@ -436,7 +436,7 @@ on_each_database! {
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let dead_letters = opened(&sandbox).await;
         let (envelope, text) = (order("m-1"), FailureText::new("held back"));
-        let mut held = DeadLetter::new("orders", &envelope, DeadLetterReason::Held, &text);
+        let mut held = DeadLetter::new("orders", &envelope, DeadLetterReason::Blocked, &text);
         held.consumer = Some("billing");
         held.id = Some("m-1");
         let before = dead_letters.show(id).await.unwrap();
@@ -446,7 +446,7 @@ on_each_database! {
         keeper.keep_as(&held, ExistingEntry::Leave).await;
         let entry = dead_letters.show(id).await.unwrap().entry;
         assert!(entry.is_open(), "its only copy would be closed");
-        assert_eq!((entry.reason.as_str(), entry.failure.as_str()), ("held", "held back"));
+        assert_eq!((entry.reason.as_str(), entry.failure.as_str()), ("blocked", "held back"));
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -454,7 +454,7 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
-        for (message, reason) in [("m-1", DeadLetterReason::Escaped), ("m-2", DeadLetterReason::Collision)] {
+        for (message, reason) in [("m-1", DeadLetterReason::HandlerCommitted), ("m-2", DeadLetterReason::Collision)] {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
             let error = dead_letters.replay(id, "ada").await.unwrap_err();
@@ -539,7 +539,7 @@ on_each_database! {
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
         let first = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("first").id("m-1")).await;
-        let second = keeper.keep(DeadLetterReason::Held, &Envelope::new("second").id("m-1")).await;
+        let second = keeper.keep(DeadLetterReason::Blocked, &Envelope::new("second").id("m-1")).await;
         for (id, other) in [(first, second), (second, first)] {
             for refused in [dead_letters.replay(id, "ada").await, dead_letters.replay_anyway(id, "ada").await] {
                 let error = refused.unwrap_err();
@@ -584,7 +584,7 @@ on_each_database! {
 
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         broker.publish("orders", order("m-1"));
@@ -613,7 +613,7 @@ on_each_database! {
         let dead_letters = opened(&sandbox).await;
         let mut all = Vec::new();
         for number in 0..23 {
-            let reason = if number == 9 { DeadLetterReason::Escaped } else { DeadLetterReason::Rejected };
+            let reason = if number == 9 { DeadLetterReason::HandlerCommitted } else { DeadLetterReason::Rejected };
             all.push(keeper.keep(reason, &order(&format!("m-{number}"))).await);
         }
         process(&sandbox, "m-4").await;
@@ -627,7 +627,7 @@ on_each_database! {
 
         let mut pages = Vec::new();
         let mut refused = Vec::new();
-        let query = DeadLetterQuery::new().source("orders").page_size(10);
+        let query = DeadLetterQuery::new().queue("orders").page_size(10);
         let totals = dead_letters
             .replay_all(&query, "ada", |page| {
                 pages.push((page.entries.len(), page.totals.queued));
@@ -641,13 +641,13 @@ on_each_database! {
         let queued = waiting(&sandbox).await;
         assert_eq!(queued.len(), 21);
         assert_eq!(queued[1], "billing|m-1|orders|pending", "the earliest comes first");
-        let left = dead_letters.list(&DeadLetterQuery::new().source("orders")).await.unwrap();
+        let left = dead_letters.list(&DeadLetterQuery::new().queue("orders")).await.unwrap();
         assert_eq!(ids(&left), [all[9], all[4]], "what was not queued is open");
 
         // Nothing is done twice.
         let again = dead_letters.replay_all(&query.state(DeadLetterState::All), "grace", |_| {}).await.unwrap();
         assert_eq!((again.queued, again.already_queued, again.duplicates, again.refused), (0, 21, 1, 1));
-        let none = DeadLetterQuery::new().source("nowhere");
+        let none = DeadLetterQuery::new().queue("nowhere");
         assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().queued, 0);
         Db::assert_clean(&sandbox.pool).await;
     }

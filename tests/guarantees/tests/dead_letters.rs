@@ -41,7 +41,7 @@ fn build<Db: InboxDatabase>(
     entered: &Entered,
 ) -> InboxBuilder<Db> {
     Inbox::builder(pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .state(entered.clone())
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
@@ -218,7 +218,7 @@ on_each_database! {
             all_acked(&broker).await;
         }
         running.stop().await;
-        assert_eq!(sandbox.dead_letters().await, ["undecodable", "held"]);
+        assert_eq!(sandbox.dead_letters().await, ["undecodable", "blocked"]);
         let kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters ORDER BY id").await;
         assert_eq!(kept, [&b"no order"[..], &order("m-1").payload[..]]);
         assert_eq!(entered.count(), 0);

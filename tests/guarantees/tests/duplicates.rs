@@ -38,7 +38,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let entered = Entered::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .state(entered.clone())
             .build()
@@ -62,7 +62,7 @@ on_each_database! {
         let entered = Entered::default();
         let workers = if <Db as inbox_core::InboxDatabase>::MAX_CONCURRENCY.is_some() { 1 } else { 8 };
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .state(entered.clone())
             .concurrency(workers)

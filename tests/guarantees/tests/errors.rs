@@ -115,7 +115,7 @@ on_each_database! {
         for committed in [false, true] {
             let sandbox = Db::fresh(4).await;
             let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
-                builder.claim_wait(Duration::from_millis(200))
+                builder.claim_timeout(Duration::from_millis(200))
             })
             .await;
             let mut elsewhere = sandbox.pool.begin().await.unwrap();
@@ -204,7 +204,7 @@ where
     let sandbox = H::Db::fresh(4).await;
     let script = Script::default().always("m-1", [Step::Abandon(never_ends.to_owned())]);
     let stage = Stage::start(&sandbox.pool, script, handler, |builder| {
-        builder.commit_wait(Duration::from_millis(500))
+        builder.commit_timeout(Duration::from_millis(500))
     })
     .await;
     stage.deliver("m-1").await;
@@ -656,11 +656,11 @@ mod on_mysql {
         for _ in 0..3 {
             let broker = MemoryBroker::new();
             let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .register(charge::handler())
                 .state(script.clone())
                 .concurrency(1)
-                .claim_wait(Duration::from_secs(20));
+                .claim_timeout(Duration::from_secs(20));
             let running = Running::start(inbox.build().await.unwrap());
             broker.publish("orders", order("m-1"));
             waiting.push((broker, running));
@@ -798,7 +798,7 @@ mod on_sqlite {
         let stage = Stage::start(&pool, Script::default(), handler, |builder| {
             builder
                 .state(pool.clone())
-                .claim_wait(Duration::from_millis(200))
+                .claim_timeout(Duration::from_millis(200))
                 .retry(RetryPolicy::default().transient_runs(1))
         })
         .await;

@@ -39,7 +39,7 @@ where
     H: Handler,
     H::Db: TestDatabase,
 {
-    let source = broker.source("orders").behave_as(Capabilities::new());
+    let source = broker.queue("orders").behave_as(Capabilities::new());
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
         .messages_per_transaction(1)
@@ -47,7 +47,7 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(16)
-        .longest_hold(Duration::from_millis(1))
+        .longest_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
         .retry(
             RetryPolicy::default()
@@ -208,7 +208,7 @@ on_each_database! {
         for broker in &brokers {
             let seen = Arc::clone(&claims);
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .source("orders", broker.source("orders").behave_as(Capabilities::new()))
+                .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
                 .serve(fail_before_a_copy::handler())
                 .state(copies.clone())
                 .concurrency(1)
@@ -330,13 +330,13 @@ on_each_database! {
             let sandbox = Db::fresh(6).await;
             let broker = MemoryBroker::new();
             let script = Script::default();
-            let source = broker.source("orders");
+            let source = broker.queue("orders");
             let source = if hold == 1 { source.behave_as(Capabilities::new()) } else {
                 source.behave_as(Capabilities::new().longest_delay(Duration::MAX))
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
                 .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)
-                .longest_hold(Duration::from_millis(1)).poll_interval(Duration::from_millis(20))
+                .longest_delay_in_memory(Duration::from_millis(1)).poll_interval(Duration::from_millis(20))
                 .build().await.unwrap();
             let running = Running::start(inbox);
             broker.publish("orders", order(id));
@@ -410,15 +410,15 @@ on_each_database! {
         for number in 0..2 {
             let pool = sandbox.another_pool(6).await;
             let inbox = Inbox::builder(pool)
-                .source("orders", broker.source("orders").behave_as(Capabilities::new()))
+                .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
                 .serve(chaotic::handler())
                 .messages_per_transaction(if number == 0 { 1 } else { 8 })
                 .state(Arc::clone(&calm))
                 .concurrency(workers::<Db>(3))
                 .prefetch(16)
-                .claim_wait(Duration::from_millis(300))
+                .claim_timeout(Duration::from_millis(300))
                 .lease(Duration::from_millis(250))
-                .longest_hold(Duration::from_millis(1))
+                .longest_delay_in_memory(Duration::from_millis(1))
                 .poll_interval(Duration::from_millis(20))
                 .broken_after(1_000_000)
                 .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).longest_delay(Duration::from_millis(120)))
@@ -463,7 +463,7 @@ on_each_database! {
         // On a busy machine a message takes longer than the lease of the two: they would take it from each other for ever.
         for running in inboxes { running.stop().await; }
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders").behave_as(Capabilities::new()))
+            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
             .serve(chaotic::handler())
             .state(Arc::clone(&calm))
             .concurrency(workers::<Db>(3))
@@ -522,14 +522,14 @@ on_each_database! {
         let broker = MemoryBroker::new();
         // The service that lacks the handler.
         let builder = || Inbox::builder(sandbox.pool.clone()).poll_interval(Duration::from_millis(20)).concurrency(1);
-        let inbox = builder().source("orders", broker.source("orders")).serve(ship::handler()).build().await.unwrap();
+        let inbox = builder().source("orders", broker.queue("orders")).serve(ship::handler()).build().await.unwrap();
         let running = Running::start(inbox);
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
         // Another service on the same tables, with a source of its own, which ignores such messages on it.
-        let inbox = builder().source("shipments", broker.source("shipments")).serve(ship::handler())
+        let inbox = builder().source("shipments", broker.queue("shipments")).serve(ship::handler())
             .ignore(["OrderPlaced"]).build().await.unwrap();
         let running = Running::start(inbox);
         let letters = letters(&sandbox).await;
@@ -582,11 +582,11 @@ on_each_database! {
         let script = Script::default().always("m-1", [Step::Fail("come back in an hour")]);
         let hour = Duration::from_secs(3600);
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders").behave_as(Capabilities::new()))
+            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
-            .longest_hold(Duration::from_millis(1))
+            .longest_delay_in_memory(Duration::from_millis(1))
             .concurrency(1)
             .retry(RetryPolicy::default().first_delay(hour).longest_delay(hour));
         let (monitor, running) = watched(builder).await;
@@ -616,13 +616,13 @@ on_each_database! {
             [vec![Step::Fail("not today")], vec![Step::Sleep(Duration::from_secs(4))]],
         );
         let inbox = Inbox::builder(database.pool(4))
-            .source("orders", broker.source("orders").behave_as(Capabilities::new()))
+            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
             .concurrency(1)
             .prefetch(*in_one_transaction().end())
-            .longest_hold(Duration::from_millis(1))
+            .longest_delay_in_memory(Duration::from_millis(1))
             .poll_interval(Duration::from_millis(20))
             .lease(Duration::from_secs(15))
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
@@ -675,7 +675,7 @@ on_each_database! {
         due_in(0).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(refund::handler())
             .concurrency(1)
             .poll_interval(Duration::from_millis(20))
@@ -723,7 +723,7 @@ mod on_mysql {
             charge::handler(),
             move |builder| {
                 builder
-                    .claim_wait(Duration::from_secs(1))
+                    .claim_timeout(Duration::from_secs(1))
                     .on_step(move |step, _| {
                         if step == PathStep::BeforeClaim && seen.fetch_add(1, Ordering::SeqCst) == 1
                         {
@@ -789,12 +789,12 @@ where
     let tries = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&tries);
     let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .messages_per_transaction(1)
         .serve(handler)
         .state(Script::default())
         .concurrency(4)
-        .claim_wait(Duration::from_secs(4))
+        .claim_timeout(Duration::from_secs(4))
         .on_step(move |step, id| {
             if step == PathStep::BeforeClaim && id == "m-1" {
                 seen.fetch_add(1, Ordering::SeqCst);
@@ -921,13 +921,13 @@ where
     let inbox = Inbox::builder(database.pool(4))
         .source(
             "orders",
-            broker.source("orders").behave_as(Capabilities::new()),
+            broker.queue("orders").behave_as(Capabilities::new()),
         )
         .messages_per_transaction(1)
         .serve(handler)
         .state(script.clone())
         .concurrency(1)
-        .longest_hold(Duration::from_millis(1))
+        .longest_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
         .build()
@@ -1013,7 +1013,7 @@ where
         broker.publish("orders", order(&format!("m-{number}")));
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .register(again)
         .messages_per_transaction(16)
         .share_at_once()
@@ -1074,7 +1074,7 @@ macro_rules! beside {
                     "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')",
                     "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, message_type, handler, reason, \
                      failure, attempts, headers, payload) VALUES ('another', 'orders', 'billing', 'm-1', 'OrderPlaced', 'charge', \
-                     'held', 'another payload', 1, '{}', 'x')",
+                     'blocked', 'another payload', 1, '{}', 'x')",
                 ] {
                     sqlx::query(sql).execute(&mut *tx).await.unwrap();
                 }
@@ -1116,7 +1116,7 @@ where
         broker.publish("orders", order(&format!("m-{number}")));
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .register(handler())
         .messages_per_transaction(16)
         .share_at_once()
@@ -1166,7 +1166,7 @@ where
     tokio::time::sleep(Duration::from_millis(700)).await;
     H::Db::end(keeping).await;
     discarding.await.unwrap().unwrap();
-    assert_eq!(sandbox.dead_letters().await, ["held"]);
+    assert_eq!(sandbox.dead_letters().await, ["blocked"]);
     stage.deliver("m-1").await;
     let (ledger, dead) = (
         sandbox.ledger_rows("m-1").await,

@@ -102,7 +102,7 @@ on_each_database! {
         let seen = Seen::default();
         let build = |queue: &str| {
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source(queue))
+                .source("orders", broker.queue(queue))
                 .state(seen.clone())
         };
         // Two applications on one set of tables, each with a queue of its own.
@@ -129,7 +129,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let seen = Seen::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .serve(notify::handler())
             .state(seen.clone())
@@ -152,9 +152,9 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let seen = Seen::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.source("eu"))
-            .source("us", broker.source("us"))
-            .source("asia", broker.source("asia"))
+            .source("eu", broker.queue("eu"))
+            .source("us", broker.queue("us"))
+            .source("asia", broker.queue("asia"))
             .shared_id_space(["eu", "us", "asia"])
             .serve(charge_eu::handler())
             .serve(charge_others::handler())
@@ -192,7 +192,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let seen = Seen::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.source("eu"))
+            .source("eu", broker.queue("eu"))
             .serve(charge_eu::handler())
             .ignore(["OrderViewed"])
             .state(seen.clone())
@@ -220,7 +220,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let (healed, rejections) = (Healed::default(), Rejections::default());
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(reject::handler())
             .serve(heal::handler())
             .state(healed.clone())
@@ -250,7 +250,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let (healed, rejections) = (Healed::default(), Rejections::default());
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(reject::handler())
             .serve(heal::handler())
             .state(healed.clone())
@@ -289,7 +289,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let seen = Seen::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(notify::handler())
             .serve(by_payload::handler())
             .state(seen.clone())
@@ -328,7 +328,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let panics = AtomicBool::new(true);
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(notify::handler())
             .register(change::handler())
             .state(Seen::default())

@@ -23,7 +23,7 @@ struct Trial<Db: TestDatabase> {
 impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
     async fn start<H: Handler<Db = Db>>(sandbox: Sandbox<Db>, script: Script, handler: H) -> Self {
         let stage = Stage::start(&sandbox.pool, script, handler, |builder| {
-            builder.claim_wait(Duration::from_millis(300))
+            builder.claim_timeout(Duration::from_millis(300))
         })
         .await;
         Self { sandbox, stage }
@@ -77,8 +77,8 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         } else {
             // m-1 made durable what was m-2's too, and a person is told.
             assert!(is_shared(), "{reasons:?}");
-            assert_eq!(self.reasons("m-1").await, ["escaped"]);
-            assert_eq!(reasons, ["escaped"]);
+            assert_eq!(self.reasons("m-1").await, ["handler_committed"]);
+            assert_eq!(reasons, ["handler_committed"]);
             assert_eq!(self.sandbox.claims("m-2").await, 1);
             assert!(self.sandbox.ledger_rows("m-2").await <= 1);
         }
@@ -89,7 +89,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         assert_eq!(self.reasons("m-1").await, [reason]);
         let mut letters = 1;
         let mut words = words;
-        if is_shared() && reason == "escaped" && self.reasons("m-2").await == [reason] {
+        if is_shared() && reason == "handler_committed" && self.reasons("m-2").await == [reason] {
             letters = 2;
             words = &["made the inbox transaction durable itself"];
         }
@@ -102,7 +102,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
 
     /// m-1 became durable by its handler's doing.
     async fn escaped(self, words: &[&str]) {
-        self.only_dead_letter("escaped", words).await;
+        self.only_dead_letter("handler_committed", words).await;
         self.sandbox.assert_stored_once("m-1").await;
         assert_eq!(self.runs(), 1, "what escaped was repeated");
         assert_eq!(self.stage.acks("m-1"), 1);
@@ -110,7 +110,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         self.stage.broker.clear_log();
         self.stage.publish("m-1");
         self.stage.deliver("m-2").await;
-        self.only_dead_letter("escaped", words).await;
+        self.only_dead_letter("handler_committed", words).await;
         assert_eq!(self.runs(), 1, "what escaped was repeated");
         self.common().await;
     }

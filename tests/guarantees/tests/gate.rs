@@ -62,7 +62,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let entered = Entered::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(fail_first::handler())
             .state(entered.clone())
             .retry(retry())
@@ -94,8 +94,8 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
-            .source("again", broker.source("again"))
+            .source("orders", broker.queue("orders"))
+            .source("again", broker.queue("again"))
             .shared_id_space(["orders", "again"])
             .serve(charge::handler())
             .serve(notify::handler())
@@ -125,7 +125,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .concurrency(workers::<Db>(4))
             .prefetch(500)
@@ -158,7 +158,7 @@ on_each_database! {
         let mut running = Vec::new();
         for _ in 0..2 {
             let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .concurrency(workers::<Db>(4))
                 .build()

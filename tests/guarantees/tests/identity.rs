@@ -105,7 +105,7 @@ on_each_database! {
     async fn an_id_of_the_longest_length_is_processed_and_longer_ones_are_refused_not_cut() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let long = |last: &str| format!("{}{last}", "a".repeat(N + 44));
         broker.publish("orders", order(&long("1")));
@@ -143,7 +143,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .concurrency(1)
             .build()
@@ -176,7 +176,7 @@ on_each_database! {
     async fn ids_are_compared_byte_for_byte() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         // Case, trailing blanks, and the two spellings of one letter: each a message of its own.
         let ids = ["m-1", "M-1", "m-1 ", " m-1", "caf\u{e9}", "cafe\u{301}", "m-1\n"];
@@ -196,7 +196,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let source = broker
-            .source("orders")
+            .queue("orders")
             .id_from([IdSource::Property, IdSource::Header("order-id".to_owned())]);
         let inbox = inbox_of(&sandbox.pool, source, charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
@@ -254,7 +254,7 @@ on_each_database! {
     async fn a_key_from_a_header_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge_by_header::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_header::handler());
         let running = Running::start(inbox.build().await.unwrap());
         // The producer sends the order again under another message id.
         broker.publish("orders", order("a").header("x-order", "o-1"));
@@ -276,7 +276,7 @@ on_each_database! {
     async fn a_key_from_the_payload_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge_by_payload::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_payload::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let with = |id: &str, meta: &str| {
             Envelope::new(format!(r#"{{"account":"acc-1","amount":100,"meta":{{"id":{meta}}}}}"#)).id(id)
@@ -301,7 +301,7 @@ on_each_database! {
     async fn cloud_events_are_told_apart_by_source_and_id_in_both_modes() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge_by_event::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_event::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let binary = |source: &str, id: &str| order("ignored").header("ce-source", source.to_owned()).header("ce-id", id.to_owned());
         let structured = |source: &str, id: &str| {
@@ -330,8 +330,8 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.source("eu"))
-            .source("us", broker.source("us"))
+            .source("eu", broker.queue("eu"))
+            .source("us", broker.queue("us"))
             .id_scope("eu", "eu")
             .id_scope("us", "us")
             .serve(charge::handler())
@@ -354,8 +354,8 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("old", broker.source("old"))
-            .source("new", broker.source("new"))
+            .source("old", broker.queue("old"))
+            .source("new", broker.queue("new"))
             .shared_id_space(["old", "new"])
             .serve(charge::handler())
             .build()
@@ -379,7 +379,7 @@ on_each_database! {
         broker.publish("orders", order("m-1"));
         // Each attempt by an inbox of its own, as after a restart.
         for attempt in 1..=3 {
-            let inbox = inbox_of(&sandbox.pool, broker.source("orders"), call_and_charge::handler())
+            let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), call_and_charge::handler())
                 .serve(call_and_notify::handler())
                 .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
                 .state(calls.clone());
@@ -403,7 +403,7 @@ on_each_database! {
         let log = EventLog::of_process();
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), charge::handler());
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let id = unique("collision");
         let told = || {
@@ -463,7 +463,7 @@ mod language {
     {
         H::Db::run(&sandbox.pool, speak).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.source("orders"), handler);
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), handler);
         let running = Running::start(inbox.build().await.unwrap());
         for id in ["m-1", "m-1", "m-2"] {
             broker.publish("orders", order(id));

@@ -44,7 +44,7 @@ where
     let mut running = Vec::new();
     for _ in 0..2 {
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(handler())
             .state(levels.clone())
             .retry(retry().transient_runs(200))
@@ -94,7 +94,7 @@ async fn kept_while_waiting<H: Handler>(
     let is_claimed = Arc::new(AtomicBool::new(false));
     let may_go_on = Arc::new(AtomicBool::new(false));
     let keeping = Inbox::builder(sandbox.another_pool(3).await)
-        .source("orders", broker.source("of the older version"))
+        .source("orders", broker.queue("of the older version"))
         .register(keeper)
         .concurrency(1)
         .on_step({
@@ -110,13 +110,13 @@ async fn kept_while_waiting<H: Handler>(
         .await
         .unwrap();
     let waiting = Inbox::builder(sandbox.another_pool(3).await)
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .register(handler)
         .state(Levels::default())
         .messages_per_transaction(together)
         .share_at_once()
         .concurrency(1)
-        .claim_wait(Duration::from_secs(30))
+        .claim_timeout(Duration::from_secs(30))
         .retry(retry())
         .build()
         .await

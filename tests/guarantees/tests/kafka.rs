@@ -85,7 +85,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .state(scene.clone())
-            .longest_hold(HOLD);
+            .longest_delay_in_memory(HOLD);
         (inbox, record)
     }
 
@@ -1153,6 +1153,6 @@ async fn what_is_published_arrives_and_what_cannot_be_is_said() {
         .unwrap()
         .envelope;
     assert_eq!(event.type_name().as_deref(), Some("OrderPlaced"));
-    let id = event.identify(inbox_core::DedupKey::MessageId, &source.id_sources(), None);
+    let id = event.identify(inbox_core::IdFrom::MessageId, &source.id_sources(), None);
     assert_eq!(id.unwrap().as_str(), "e-1");
 }

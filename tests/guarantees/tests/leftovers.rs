@@ -308,7 +308,7 @@ async fn an_escape_before_a_savepoint_that_fails_is_told() {
     let script = Script::default().always("m-1", [run("COMMIT")]);
     let stage = stage(&sandbox, script, halves::handler()).await;
     stage.deliver("m-1").await;
-    assert_eq!(sandbox.dead_letters().await, ["escaped"]);
+    assert_eq!(sandbox.dead_letters().await, ["handler_committed"]);
     stage.stop().await;
 }
 

@@ -87,14 +87,14 @@ impl<Db: TestDatabase> Scene<Db> {
             broker.publish("orders", message);
         }
         let valve = Valve::closed();
-        let (source, record) = Recorded::new(broker.source("orders"));
+        let (source, record) = Recorded::new(broker.queue("orders"));
         let builder = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .state(valve.clone())
             .state(Runs::default())
             .concurrency(2)
             .prefetch(32)
-            .claim_wait(Duration::from_millis(500))
+            .claim_timeout(Duration::from_millis(500))
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
         let inbox = configure(builder).build().await.expect("the inbox");
         Self {

@@ -103,7 +103,7 @@ impl<Db: TestDatabase> Shop<Db> {
         let broker = MemoryBroker::new();
         let witness = Witness::default();
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(handler)
             .state(witness.clone())
             .concurrency(workers::<Db>(4))

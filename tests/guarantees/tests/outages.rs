@@ -45,7 +45,7 @@ where
         .concurrency(workers::<H::Db>(2))
         .prefetch(MESSAGES)
         // Shorter than the outage: SQLite's lock is not only waited for.
-        .claim_wait(Duration::from_secs(1))
+        .claim_timeout(Duration::from_secs(1))
         .on_step({
             let commits = Arc::clone(&commits);
             move |step, id| {
@@ -132,7 +132,7 @@ on_each_database! {
     async fn while_the_database_refuses_connections_nothing_is_acked_or_counted() {
         let database = OwnDatabase::<Db>::start(3).await;
         let (memory, queue) = (MemoryBroker::new(), TestQueue::new(QueueKind::Quorum).await);
-        let one = inbox(&database, memory.source("orders"), charge::handler()).await;
+        let one = inbox(&database, memory.queue("orders"), charge::handler()).await;
         let other = inbox(&database, queue.source(), charge::handler()).await;
         database.stop().await;
         for n in 0..MESSAGES {

@@ -31,7 +31,7 @@ where
     H: Handler,
     H::Db: TestDatabase,
 {
-    let source = broker.source("orders").behave_as(Capabilities::new());
+    let source = broker.queue("orders").behave_as(Capabilities::new());
     start_on(sandbox, source, script, handler, configure).await
 }
 
@@ -53,7 +53,7 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(8)
-        .longest_hold(Duration::from_millis(1))
+        .longest_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(50))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(200)));
     Running::start(configure(builder).build().await.expect("the inbox"))
@@ -152,9 +152,9 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().always("m-1", [Step::Fail("not today")]);
         let hour = Duration::from_secs(60 * 60);
-        let source = broker.source("orders").behave_as(Capabilities::new().settle_window(hour / 2));
+        let source = broker.queue("orders").behave_as(Capabilities::new().settle_window(hour / 2));
         let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
-            builder.longest_hold(hour * 2).retry(RetryPolicy::default().first_delay(hour).longest_delay(hour * 2))
+            builder.longest_delay_in_memory(hour * 2).retry(RetryPolicy::default().first_delay(hour).longest_delay(hour * 2))
         })
         .await;
         broker.publish("orders", order("m-1"));

@@ -114,7 +114,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
                SELECT 'old-' || n, 'billing', now() - interval '20 days' FROM generate_series(1, 100) n";
     Postgres::run(&sandbox.pool, old).await;
     let broker = MemoryBroker::new();
-    let (source, record) = Recorded::new(broker.source("orders"));
+    let (source, record) = Recorded::new(broker.queue("orders"));
     for n in 1..=450 {
         let copies = if n % 9 == 0 { 2 } else { 1 };
         broker.publish_copies("orders", order(&format!("c14-{n}")), copies);
@@ -170,11 +170,11 @@ async fn a_failure_is_counted_and_an_escape_is_told() {
     let broker = MemoryBroker::new();
     // Without delays of the broker, what failed waits in the database.
     let source = broker
-        .source("orders")
+        .queue("orders")
         .behave_as(Capabilities::new().counts_hand_backs(false));
     let inbox = builder(pool.clone())
         .source("orders", source)
-        .longest_hold(Duration::from_millis(1))
+        .longest_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(50))
         .serve(charge::handler())
         .serve(second_time_lucky::handler())
@@ -209,7 +209,7 @@ async fn a_failure_is_counted_and_an_escape_is_told() {
     }
     // It made itself durable, and only a person knows what that means.
     sandbox.assert_stored_once("escaping").await;
-    assert_eq!(sandbox.dead_letters().await, ["escaped"]);
+    assert_eq!(sandbox.dead_letters().await, ["handler_committed"]);
     let told = sandbox.dead_letter_texts().await.concat();
     assert!(
         told.contains("ended the inbox transaction itself"),
@@ -245,7 +245,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     let start = async |is_repaired: bool| {
         let builder = builder(pool.clone())
             .concurrency(2)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .poll_interval(Duration::from_millis(20))
             .behind_transaction_pooler();
         let builder = if is_repaired {
@@ -320,7 +320,7 @@ async fn a_pooler_that_nobody_announced_costs_no_message() {
         .after_release(|_, _| Box::pin(std::future::ready(Ok(false))))
         .connect_lazy_with(direct.statement_cache_capacity(0));
     let broker = MemoryBroker::new();
-    let (source, record) = Recorded::new(broker.source("orders"));
+    let (source, record) = Recorded::new(broker.queue("orders"));
     let inbox = builder(pool.clone())
         .source("orders", source)
         .serve(charge::handler())
@@ -354,7 +354,7 @@ async fn what_does_not_fit_a_pooler_is_refused_with_the_remedy() {
     let uncached = pooled.clone().statement_cache_capacity(0);
     let build = |pool: PgPool| {
         builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(charge::handler())
     };
     for (refused, remedy) in [

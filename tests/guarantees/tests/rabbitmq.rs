@@ -149,7 +149,7 @@ on_each_database! {
             queue.publish(order(&format!("later-{n}"))).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).longest_hold(HOLD).build().await.unwrap());
+        let running = Running::start(inbox.concurrency(1).prefetch(4).longest_delay_in_memory(HOLD).build().await.unwrap());
         eventually("all have failed", || async {
             let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
             Db::number(&sandbox.pool, failed).await == 4
@@ -183,7 +183,7 @@ on_each_database! {
             let inbox = inbox
                 .concurrency(1)
                 .prefetch(4)
-                .longest_hold(HOLD)
+                .longest_delay_in_memory(HOLD)
                 .retry(RetryPolicy::default().first_delay(first));
             let running = Running::start(inbox.build().await.unwrap());
             eventually("all is acked", || async { record.acks().len() == 21 }).await;
@@ -357,7 +357,7 @@ on_each_database! {
         let claims = Arc::new(Mutex::new(0));
         let builder = builder
             .concurrency(1)
-            .claim_wait(Duration::from_millis(100))
+            .claim_timeout(Duration::from_millis(100))
             .on_step({
                 let claims = Arc::clone(&claims);
                 move |step, _| {

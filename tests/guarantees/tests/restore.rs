@@ -31,7 +31,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let deliver = async |pool: &sqlx::Pool<Db>, id: &str| {
             let inbox = Inbox::builder(pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .state(entered.clone())
                 .build()

@@ -34,7 +34,7 @@ trait Aging: TestDatabase {
     const PAUSE: Duration;
 
     /// How long a claim may wait for a purge. In SQLite it waits for every commit, and for the disk.
-    const CLAIM_WAIT: Duration = Duration::from_millis(250);
+    const CLAIM_TIMEOUT: Duration = Duration::from_millis(250);
 
     /// What has to stand before a query that makes many rows.
     const BEFORE: &str = "";
@@ -135,7 +135,7 @@ const PURGING_ON_MYSQL: &str = "SELECT COUNT(*) FROM information_schema.PROCESSL
 impl Aging for Sqlite {
     const MANY: usize = 20_000;
     const PAUSE: Duration = Duration::from_millis(100);
-    const CLAIM_WAIT: Duration = Duration::from_secs(2);
+    const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
     fn ago(seconds: &str) -> String {
         format!("strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-' || ({seconds}) || ' seconds')")
@@ -206,7 +206,7 @@ async fn dead_letter<Db: Aging>(pool: &Pool<Db>, consumer: &str, id: &str) {
         &format!(
             "INSERT INTO inbox_dead_letters
              (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload)
-             VALUES ({key}, 'orders', nullif('{consumer}', ''), '{id}', 'escaped', '', 1, '[]', '')"
+             VALUES ({key}, 'orders', nullif('{consumer}', ''), '{id}', 'handler_committed', '', 1, '[]', '')"
         ),
     )
     .await;
@@ -271,7 +271,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let knows = Capabilities::new().redelivery_window(14 * DAY);
         for (of_source, declared) in [(Some(knows.clone()), None), (None, Some(14 * DAY)), (Some(knows), Some(DAY))] {
-            let source = broker.source("orders");
+            let source = broker.queue("orders");
             let source = match of_source {
                 Some(capabilities) => source.behave_as(capabilities),
                 None => source,
@@ -297,7 +297,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let builder = || {
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
         };
         for retention in [Duration::ZERO, Duration::from_secs(59), 1_000_000 * DAY, Duration::MAX] {
@@ -333,7 +333,7 @@ on_each_database! {
     async fn a_message_is_a_duplicate_within_the_retention_and_new_after_it() {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
-        let (source, record) = Recorded::new(broker.source("orders"));
+        let (source, record) = Recorded::new(broker.queue("orders"));
         let inbox = || {
             Inbox::builder(sandbox.pool.clone())
                 .serve(charge::handler())
@@ -351,7 +351,7 @@ on_each_database! {
         // Downtime: nothing of this is the worse for it.
         age(&sandbox.pool, "m-1", 3 * HOUR).await;
         age(&sandbox.pool, "m-2", 25 * HOUR).await;
-        let running = Running::start(inbox().source("orders", broker.source("orders")).build().await.unwrap());
+        let running = Running::start(inbox().source("orders", broker.queue("orders")).build().await.unwrap());
         eventually("a purge", || async { sandbox.claims("m-2").await == 0 }).await;
         assert_eq!(sandbox.claims("m-1").await, 1, "forgotten within the retention");
         for id in ["m-1", "m-2"] {
@@ -372,12 +372,12 @@ on_each_database! {
         claims(&sandbox.pool, "old", Db::MANY + 500, "2592000 - n * 0.001").await;
         claims(&sandbox.pool, "young", 500, "n").await;
         let broker = MemoryBroker::new();
-        let (source, record) = Recorded::new(broker.source("orders"));
+        let (source, record) = Recorded::new(broker.queue("orders"));
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .serve(charge::handler())
             // A message whose claim waits longer is handed back.
-            .claim_wait(Db::CLAIM_WAIT)
+            .claim_timeout(Db::CLAIM_TIMEOUT)
             // One run, soon after the start.
             .purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10)))
             .build()
@@ -437,7 +437,7 @@ on_each_database! {
 
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .purge(EAGER().rows(10))
             .build()
@@ -475,7 +475,7 @@ on_each_database! {
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id = 'closed'").await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .purge(EAGER().rows(10))
             .build()
@@ -497,7 +497,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let builder = |sandbox: &Sandbox<Db>, queue: &str| {
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source(queue))
+                .source("orders", broker.queue(queue))
                 .serve(charge::handler())
                 .purge(EAGER())
         };
@@ -524,7 +524,7 @@ on_each_database! {
         claims(&sandbox.pool, "old", 10, "3000000").await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .purge(EAGER())
             .build()
@@ -575,7 +575,7 @@ on_each_database! {
             .collect();
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .concurrency(1)
             .purge(EAGER().rows(10))
@@ -596,7 +596,7 @@ on_each_database! {
         claims(&sandbox.pool, "old", 10, "3000000").await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             // Longer than a stop may take.
             .purge(PurgePolicy::default().rows(1).pause(Duration::from_secs(600)).interval(Duration::from_secs(1)))
@@ -620,7 +620,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let of_inbox = sandbox.another_pool(6).await;
         let inbox = Inbox::builder(of_inbox.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .grace(Duration::ZERO)
             .purge(EAGER())
@@ -644,7 +644,7 @@ on_each_database! {
         let mut running = Vec::new();
         for _ in 0..2 {
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .purge(EAGER().rows(100))
                 .build()
@@ -684,7 +684,7 @@ async fn one_session_at_a_time_purges() {
     let mut running = Vec::new();
     for _ in 0..3 {
         let inbox = Inbox::builder(sandbox.another_pool(6).await)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(postgres::charge::handler())
             .purge(EAGER().rows(100).pause(Duration::from_millis(1)))
             .build()
@@ -735,7 +735,7 @@ async fn expired_rows_are_found_by_the_index_on_their_time() {
     for mode in ["force_custom_plan", "force_generic_plan"] {
         sandbox.set("plan_cache_mode", mode).await;
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(postgres::charge::handler())
             .purge(EAGER())
             .build()
@@ -802,7 +802,7 @@ async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
     .await;
     let broker = MemoryBroker::new();
     let inbox = Inbox::builder(sandbox.another_pool(6).await)
-        .source("orders", broker.source("orders"))
+        .source("orders", broker.queue("orders"))
         .serve(mysql::charge::handler())
         .purge(EAGER().rows(1000))
         .build()
@@ -843,7 +843,7 @@ async fn one_session_at_a_time_purges_on_mysql() {
     let mut running = Vec::new();
     for _ in 0..3 {
         let inbox = Inbox::builder(sandbox.another_pool(6).await)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
             .purge(EAGER().rows(50))
             .build()

@@ -60,7 +60,7 @@ impl Scene {
         let broker = MemoryBroker::new();
         let gate = Gate(Arc::new(Semaphore::new(0)));
         let inbox = Inbox::builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(charge::handler())
             .state(gate.clone())
             .concurrency(1)

@@ -798,7 +798,7 @@ mod on_sqlite {
             .always("m-3", LOOK.map(run))
             .always("m-4", HAVOC.map(run));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.claim_wait(Duration::from_millis(1234))
+            builder.claim_timeout(Duration::from_millis(1234))
         })
         .await;
         for id in ["m-1", "m-2", "m-3", "m-4"] {

@@ -136,7 +136,10 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
             "nothing was shared"
         );
         let dead = self.sandbox.dead_letters().await;
-        assert!(dead.iter().all(|reason| reason == "escaped"), "{dead:?}");
+        assert!(
+            dead.iter().all(|reason| reason == "handler_committed"),
+            "{dead:?}"
+        );
         let told = Db::texts(
             &self.sandbox.pool,
             "SELECT message_id FROM inbox_dead_letters",
@@ -410,7 +413,7 @@ where
     let orphan = run("INSERT INTO child VALUES ('nobody')");
     let script = Script::default().always("m-60", [orphan]);
     let crowd = Crowd::on(sandbox, handler, script, |builder| {
-        builder.claim_wait(Duration::from_secs(120))
+        builder.claim_timeout(Duration::from_secs(120))
     })
     .await;
     crowd.deliver(1).await;

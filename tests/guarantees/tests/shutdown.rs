@@ -55,7 +55,7 @@ on_each_database! {
         let slowness = Slowness::of(takes);
         let running_at_once = workers::<Db>(3);
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .state(slowness.clone())
             .concurrency(running_at_once)
@@ -126,7 +126,7 @@ on_each_database! {
         let rounds: u64 = 200;
         for round in 0..rounds {
             let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .state(Slowness::of(Duration::ZERO))
                 .concurrency(workers::<Db>(3))
@@ -158,7 +158,7 @@ on_each_database! {
         Db::assert_clean(&sandbox.pool).await;
 
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .state(Slowness::of(Duration::ZERO))
             .build()
@@ -209,7 +209,7 @@ mod statements_on_mysql {
                 let broker = MemoryBroker::new();
                 broker.publish("orders", order("m-1"));
                 let inbox = Inbox::builder(pool)
-                    .source("orders", broker.source("orders"))
+                    .source("orders", broker.queue("orders"))
                     .register(sleep_on_the_server::handler())
                     .concurrency(1)
                     .grace(Duration::ZERO)

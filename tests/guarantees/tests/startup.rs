@@ -14,7 +14,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::{
-    BuildError, Capabilities, Condition, DedupKey, Handler, HandlerError, HandlerSpec, IdSource,
+    BuildError, Capabilities, Condition, Handler, HandlerError, HandlerSpec, IdFrom, IdSource,
     Inbox, InboxDatabase, Incoming, MessageId, Requirements, RetryPolicy, State, Tx, inbox_handler,
     migrate,
 };
@@ -31,7 +31,7 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
     type Db = Db;
 
     fn spec(&self) -> HandlerSpec {
-        HandlerSpec::new("by_header", "by_delivery_count").key(DedupKey::Header("x-delivery-count"))
+        HandlerSpec::new("by_header", "by_delivery_count").id(IdFrom::Header("x-delivery-count"))
     }
 
     fn requirements(&self, _needs: &mut Requirements) {}
@@ -107,7 +107,7 @@ on_each_database! {
     async fn what_the_broker_alone_knows_is_asked_for_at_the_start_and_again_when_the_source_opens() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
-        let source = Asked::new(broker.source("orders"));
+        let source = Asked::new(broker.queue("orders"));
         let builder = || {
             Inbox::builder(sandbox.pool.clone())
                 .source("orders", source.clone())
@@ -175,7 +175,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .serve(charge_again::handler())
             .build()
@@ -192,10 +192,10 @@ on_each_database! {
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders").id_from([IdSource::Header("x-delivery-tag".to_owned()), IdSource::Header("deliveryTag".to_owned())]))
-            .source("more", broker.source("more"))
-            .source("more", broker.source("more"))
-            .source("unnamed", broker.source(""))
+            .source("orders", broker.queue("orders").id_from([IdSource::Header("x-delivery-tag".to_owned()), IdSource::Header("deliveryTag".to_owned())]))
+            .source("more", broker.queue("more"))
+            .source("more", broker.queue("more"))
+            .source("unnamed", broker.queue(""))
             .id_scope("nobody", "x")
             .id_scope("more", "a/b")
             .shared_id_space(["orders", "missing"])
@@ -211,10 +211,10 @@ on_each_database! {
             .concurrency(8)
             .prefetch(0)
             .retry(RetryPolicy::default().first_delay(Duration::from_secs(60)).longest_delay(Duration::from_secs(1)).transient_runs(0))
-            .claim_wait(Duration::ZERO)
-            .commit_wait(Duration::ZERO)
+            .claim_timeout(Duration::ZERO)
+            .commit_timeout(Duration::ZERO)
             .grace(Duration::MAX)
-            .longest_hold(Duration::ZERO)
+            .longest_delay_in_memory(Duration::ZERO)
             .broken_after(0)
             .messages_per_transaction(0)
             .build()
@@ -236,7 +236,7 @@ on_each_database! {
         assert_told(&refused, &["retry delay", "60s", "1s"]);
         assert_told(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
         assert_told(&refused, &["transient_runs(0)"]);
-        for limit in ["claim_wait(", "commit_wait(", "grace(", "longest_hold(", "broken_after(", "messages_per_transaction("] {
+        for limit in ["claim_timeout(", "commit_timeout(", "grace(", "longest_delay_in_memory(", "broken_after(", "messages_per_transaction("] {
             assert_told(&refused, &[limit]);
         }
         assert_told(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
@@ -271,8 +271,8 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("oders", broker.source("oders"))
-            .source("orders", broker.source("orders"))
+            .source("oders", broker.queue("oders"))
+            .source("orders", broker.queue("orders"))
             .serve(from_nowhere::handler())
             .build()
             .await
@@ -286,7 +286,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("or\0ders", broker.source("orders"))
+            .source("or\0ders", broker.queue("orders"))
             .serve(charge::handler())
             .build()
             .await
@@ -307,7 +307,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let builder = || {
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
         };
         let refused = builder().build().await.unwrap_err();
@@ -330,7 +330,7 @@ on_each_database! {
         let build = |bytes| {
             let capabilities = Capabilities::new().largest_payload(bytes);
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders").behave_as(capabilities))
+                .source("orders", broker.queue("orders").behave_as(capabilities))
                 .serve(charge::handler())
                 .build()
         };
@@ -408,7 +408,7 @@ on_each_database! {
         }
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .migrate_on_start()
             .build()
@@ -445,7 +445,7 @@ mod postgres_only {
             .unwrap();
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(postgres::charge::handler())
             .build()
             .await
@@ -478,7 +478,7 @@ mod sqlite_only {
                 .unwrap();
             let broker = MemoryBroker::new();
             let refused = Inbox::builder(pool)
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(sqlite::charge::handler())
                 .migrate_on_start()
                 .build()
@@ -506,7 +506,7 @@ mod sqlite_only {
         migrate(&pool).await.unwrap();
         let broker = MemoryBroker::new();
         Inbox::builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(sqlite::charge::handler())
             .build()
             .await
@@ -559,7 +559,7 @@ mod mysql_only {
     async fn refusal(pool: &Pool<MySql>) -> BuildError {
         let broker = MemoryBroker::new();
         Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
             .build()
             .await
@@ -653,7 +653,7 @@ mod mysql_only {
         let flush = MySql::number(&sandbox.pool, flush).await;
         let broker = MemoryBroker::new();
         Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
             .build()
             .await

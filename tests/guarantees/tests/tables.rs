@@ -38,7 +38,7 @@ on_each_database! {
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
             .tables(tables.clone())
@@ -104,7 +104,7 @@ on_each_database! {
                 assert!(matches!(refused, MigrationError::Names(_)), "{name:?}: {refused}");
                 let broker = MemoryBroker::new();
                 let refused = Inbox::builder(nowhere.clone())
-                    .source("orders", broker.source("orders"))
+                    .source("orders", broker.queue("orders"))
                     .serve(charge::handler())
                     .tables(tables)
                     .migrate_on_start()
@@ -128,7 +128,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let inbox = |tables| {
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.source("orders"))
+                .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .tables(tables)
                 .build()
@@ -202,7 +202,7 @@ mod schemas {
         );
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(sqlite::charge::handler())
             .tables(tables)
             .build()

@@ -103,7 +103,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let log = Log::default();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(take_everything::handler())
             .state(log.clone())
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))

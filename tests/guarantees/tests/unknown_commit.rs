@@ -110,12 +110,12 @@ on_each_server! {
 
     pub(super) fn builder(pool: Pool<Db>, broker: &MemoryBroker, entered: &Entered) -> InboxBuilder<Db> {
         Inbox::builder(pool)
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             .state(entered.clone())
             .concurrency(1)
-            .claim_wait(Duration::from_millis(300))
-            .commit_wait(Duration::from_secs(1))
+            .claim_timeout(Duration::from_millis(300))
+            .commit_timeout(Duration::from_secs(1))
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -84,7 +84,7 @@ impl Case {
             broker.publish("orders", self.message(n));
         }
         let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.source("orders"))
+            .source("orders", broker.queue("orders"))
             .register(charge::handler())
             .ignore(["OrderSeen"])
             .messages_per_transaction(if self == Self::Shared { 4 } else { 1 })

@@ -110,7 +110,7 @@ impl Process {
                     .longest_delay(Duration::from_millis(500)),
             )
             // Longer delays are waited for in the database. Whoever stands still for long loses what he took from there.
-            .longest_hold(Duration::from_millis(300))
+            .longest_delay_in_memory(Duration::from_millis(300))
             .poll_interval(Duration::from_millis(200))
             .lease(Duration::from_secs(3))
             // Those that always fail may be the last ones left.

@@ -2,7 +2,7 @@ use fixtures::{OrderPlaced, Outcome};
 use inbox_core::{Tx, inbox_handler};
 use sqlx::Postgres;
 
-#[inbox_handler(consumer = "billing", key = DedupKey::MessageId)]
+#[inbox_handler(consumer = "billing", key = IdFrom::MessageId)]
 async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
 }

@@ -1,5 +1,5 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{DedupKey, Handler as _, Isolation, OrderBy, RetryDelays, Tx, inbox_handler};
+use inbox_core::{Handler as _, IdFrom, Isolation, OrderBy, RetryDelays, Tx, inbox_handler};
 use sqlx::Postgres;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.consumer, "billing.eu-1_b");
     assert_eq!(spec.on, ["OrderPlaced", "OrderChanged"]);
     assert_eq!(spec.from, ["orders"]);
-    assert_eq!(spec.key, DedupKey::Payload("/order/id~0a~1b"));
+    assert_eq!(spec.id, IdFrom::Payload("/order/id~0a~1b"));
     assert_eq!(spec.timeout, Duration::from_millis(1500));
     assert_eq!(spec.max_attempts, 1000);
     let (millis, seconds) = (Duration::from_millis, Duration::from_secs);
@@ -67,7 +67,7 @@ fn the_handler_knows_its_options() {
 
     let spec = by_header::handler().spec();
     assert_eq!(spec.on, ["OrderPlaced"]);
-    assert_eq!(spec.key, DedupKey::Header("x-event-id"));
+    assert_eq!(spec.id, IdFrom::Header("x-event-id"));
     assert_eq!(spec.timeout, Duration::from_secs(7200));
     assert_eq!(spec.retry, delays.longest(seconds(120)));
     assert_eq!(spec.isolation, Isolation::Serializable);
@@ -76,7 +76,7 @@ fn the_handler_knows_its_options() {
 
     let spec = by_cloud_event::handler().spec();
     assert_eq!(spec.from, ["a", "b"]);
-    assert_eq!(spec.key, DedupKey::CloudEvents);
+    assert_eq!(spec.id, IdFrom::CloudEvents);
     assert_eq!(spec.isolation, Isolation::ReadCommitted);
     assert_eq!(spec.max_attempts, 1);
     assert_eq!(spec.retry, delays.first(seconds(86_400)));

@@ -27,10 +27,10 @@ use self::statements::MySqlStatements;
 use super::dead_letters::DeadLetterStore as _;
 use super::executor::executor_for_tx;
 use super::{
-    BESIDE_PAYLOAD, Claim, ClaimKey, Claimed, Claims, Counted, Dialect, Done, ErrorClass, Existing,
-    Finding, InboxDatabase, Inspection, Interruption, Kept, MigrationError, Requisites, Sealed,
-    Statement, TraceOfClaim, driver_text, level, migrations, roll_back_all, uneven_depth,
-    withdraw_claim, write_hex,
+    BESIDE_PAYLOAD, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Dialect, Done,
+    ErrorClass, Existing, Finding, FoundClaim, InboxDatabase, Inspection, Interruption, Kept,
+    MigrationError, Requisites, Statement, driver_text, level, migrations, roll_back_all,
+    uneven_depth, withdraw_claim, write_hex,
 };
 use crate::dead_letter::FailureText;
 use crate::handler::Isolation;
@@ -171,7 +171,7 @@ impl InboxDatabase for MySql {
         guard.interrupt()
     }
 
-    async fn tidy(
+    async fn clean_up(
         conn: &mut MySqlConnection,
         _statements: &MySqlStatements,
         guard: &mut MySqlGuard,
@@ -181,7 +181,7 @@ impl InboxDatabase for MySql {
             return Ok(());
         }
         // The claim frees locks too, but they may be waited for before it comes.
-        guard.tidy(conn).await
+        guard.clean_up(conn).await
     }
 
     fn begin_text(statements: &MySqlStatements, options: &TransactionOptions) -> String {
@@ -200,7 +200,7 @@ impl InboxDatabase for MySql {
         format!(
             "SET SESSION innodb_lock_wait_timeout = {wait}, {limits}; \
              SET SESSION TRANSACTION ISOLATION LEVEL {level}, READ WRITE; {drop_temporary}",
-            wait = seconds(options.claim_wait),
+            wait = seconds(options.claim_timeout),
             level = options.isolation.as_sql(),
             drop_temporary = statements.drop_temporary,
         )
@@ -261,16 +261,16 @@ impl InboxDatabase for MySql {
         MySqlGuard::forget_variables(conn, answers.rows.get(1..).unwrap_or_default()).await
     }
 
-    async fn seal(
+    async fn fence_and_commit(
         conn: &mut MySqlConnection,
         statements: &MySqlStatements,
         guard: &mut MySqlGuard,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> (Sealed, Option<Result<Vec<Claimed>, sqlx::Error>>) {
-        let sealed = statements.seal(conn, guard, done).await;
+    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>) {
+        let sealed = statements.fence_and_commit(conn, guard, done).await;
         match next {
-            Some(next) if matches!(sealed, Sealed::Committed) => (
+            Some(next) if matches!(sealed, CommitOutcome::Committed) => (
                 sealed,
                 Some(Self::claim(conn, statements, guard, next).await),
             ),
@@ -282,7 +282,10 @@ impl InboxDatabase for MySql {
         guard.sent_commit
     }
 
-    async fn step(conn: &mut MySqlConnection, guard: &mut MySqlGuard) -> Result<(), sqlx::Error> {
+    async fn savepoint(
+        conn: &mut MySqlConnection,
+        guard: &mut MySqlGuard,
+    ) -> Result<(), sqlx::Error> {
         let step = guard
             .step
             .get_or_insert_with(|| format!("inbox_step_{:016x}", fastrand::u64(..)));
@@ -290,7 +293,7 @@ impl InboxDatabase for MySql {
         run(conn, format!("SAVEPOINT {step}")).await
     }
 
-    async fn take_back(
+    async fn roll_back_message(
         conn: &mut MySqlConnection,
         statements: &MySqlStatements,
         guard: &mut MySqlGuard,
@@ -374,7 +377,7 @@ impl InboxDatabase for MySql {
         Ok(existing)
     }
 
-    async fn dismiss(
+    async fn skip(
         conn: &mut MySqlConnection,
         statements: &MySqlStatements,
         guard: &mut MySqlGuard,
@@ -400,12 +403,12 @@ impl InboxDatabase for MySql {
         Ok(())
     }
 
-    async fn trace(
+    async fn find_claim(
         conn: &mut MySqlConnection,
         statements: &MySqlStatements,
         key: ClaimKey<'_>,
         mark: Option<&str>,
-    ) -> Result<TraceOfClaim, sqlx::Error> {
+    ) -> Result<FoundClaim, sqlx::Error> {
         // A handler may have switched it off: the lock would stay.
         let settings = format!(
             "SET SESSION autocommit = 1, innodb_lock_wait_timeout = {}",
@@ -418,14 +421,14 @@ impl InboxDatabase for MySql {
             .fetch_optional(conn)
             .await?;
         let Some(row) = row else {
-            return Ok(TraceOfClaim::Absent);
+            return Ok(FoundClaim::Absent);
         };
         let nonce: Option<u64> = row.try_get(0)?;
         let is_ours = mark.is_none_or(|mark| nonce.is_some_and(|nonce| nonce.to_string() == mark));
         Ok(if is_ours {
-            TraceOfClaim::Ours
+            FoundClaim::Ours
         } else {
-            TraceOfClaim::Foreign
+            FoundClaim::Foreign
         })
     }
 
@@ -588,15 +591,15 @@ impl MySqlStatements {
     }
 
     /// Proof, the forgetting of failures, `XA END` as the fence, and `XA COMMIT`.
-    async fn seal(
+    async fn fence_and_commit(
         &self,
         conn: &mut MySqlConnection,
         guard: &mut MySqlGuard,
         done: &Done<'_>,
-    ) -> Sealed {
+    ) -> CommitOutcome {
         guard.sent_commit = false;
         let Some(transaction) = guard.transaction else {
-            return Sealed::Gone;
+            return CommitOutcome::Gone;
         };
         let proven = match self.count_claims(conn, transaction, done.keys).await {
             Ok(proven) => proven,
@@ -604,23 +607,23 @@ impl MySqlStatements {
         };
         // Not before an answer: until then the rollback of a savepoint may be under way.
         if let Some(depth) = uneven_depth::<MySql>(conn) {
-            return Sealed::Uneven(depth);
+            return CommitOutcome::Uneven(depth);
         }
         if proven != done.keys.len() {
             return self.why_unproven(conn, transaction).await;
         }
         for key in done.keys.iter().filter(|_| done.have_failures) {
             if let Err(error) = MySql::forget_counted(conn, self, *key).await {
-                return Sealed::Failed(error);
+                return CommitOutcome::Failed(error);
             }
         }
         guard.is_committing = true;
         guard.sent_commit = true;
         let sealed = self.commit(conn, transaction).await;
-        if matches!(sealed, Sealed::Committed) {
+        if matches!(sealed, CommitOutcome::Committed) {
             guard.transaction = None;
         }
-        if !matches!(sealed, Sealed::Unknown(_)) {
+        if !matches!(sealed, CommitOutcome::Unknown(_)) {
             guard.is_committing = false;
         }
         sealed
@@ -632,7 +635,7 @@ impl MySqlStatements {
         conn: &mut MySqlConnection,
         transaction: Transaction,
         keys: &[ClaimKey<'_>],
-    ) -> Result<usize, Sealed> {
+    ) -> Result<usize, CommitOutcome> {
         let nonce = fastrand::u64(..);
         let mut text = format!(
             "SELECT '{nonce:016x}', COUNT(*) FROM {} WHERE claim_nonce = {} AND consumer_name = X'",
@@ -654,25 +657,29 @@ impl MySqlStatements {
         }
         // A query that a handler dropped half-way can leave its answers for those who come after it.
         let [row] = answers.rows.as_slice() else {
-            return Err(Sealed::Garbled);
+            return Err(CommitOutcome::Garbled);
         };
         let column = |column| text_of(row, column).ok().flatten().unwrap_or_default();
         if column(0) != format!("{nonce:016x}") {
-            return Err(Sealed::Garbled);
+            return Err(CommitOutcome::Garbled);
         }
-        column(1).parse().map_err(|_| Sealed::Garbled)
+        column(1).parse().map_err(|_| CommitOutcome::Garbled)
     }
 
     /// A transaction that can only be rolled back has none of its rows.
-    async fn why_unproven(&self, conn: &mut MySqlConnection, transaction: Transaction) -> Sealed {
+    async fn why_unproven(
+        &self,
+        conn: &mut MySqlConnection,
+        transaction: Transaction,
+    ) -> CommitOutcome {
         match run(conn, format!("XA END {}", transaction.name())).await {
-            Ok(()) => Sealed::Gone,
+            Ok(()) => CommitOutcome::Gone,
             Err(error) => refused_end(error),
         }
     }
 
     /// The fence, and COMMIT behind it in the same round trip: an error in one statement is the last answer.
-    async fn commit(&self, conn: &mut MySqlConnection, transaction: Transaction) -> Sealed {
+    async fn commit(&self, conn: &mut MySqlConnection, transaction: Transaction) -> CommitOutcome {
         let name = transaction.name();
         // No time limit of a statement may end a COMMIT. MySQL has none that could.
         let limit = if self.flavour.is_mariadb {
@@ -683,27 +690,27 @@ impl MySqlStatements {
         let text = format!("{limit}; XA END {name}; XA COMMIT {name} ONE PHASE");
         let answers = Answers::of(conn, text).await;
         match (answers.completed, answers.error) {
-            (3, None) => Sealed::Committed,
-            (_, None) => Sealed::Garbled,
+            (3, None) => CommitOutcome::Committed,
+            (_, None) => CommitOutcome::Garbled,
             // Without a word from the server it may have run all of it.
-            (_, Some(error)) if number(&error).is_none() => Sealed::Unknown(error),
-            (0, Some(error)) => Sealed::Failed(error),
+            (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
+            (0, Some(error)) => CommitOutcome::Failed(error),
             (1, Some(error)) => refused_end(error),
-            (_, Some(error)) if MySql::is_known_rollback(&error) => Sealed::Refused(error),
-            (_, Some(error)) => Sealed::Unknown(error),
+            (_, Some(error)) if MySql::is_known_rollback(&error) => CommitOutcome::Refused(error),
+            (_, Some(error)) => CommitOutcome::Unknown(error),
         }
     }
 }
 
 /// What it means that a transaction could be neither read nor ended.
-fn refused_end(error: sqlx::Error) -> Sealed {
+fn refused_end(error: sqlx::Error) -> CommitOutcome {
     match number(&error) {
         // It can only be rolled back.
         Some(ER_XAER_RMFAIL | ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK) => {
-            Sealed::Aborted
+            CommitOutcome::Aborted
         }
-        Some(ER_XAER_NOTA) => Sealed::Gone,
-        _ => Sealed::Unproven(error),
+        Some(ER_XAER_NOTA) => CommitOutcome::Gone,
+        _ => CommitOutcome::Unproven(error),
     }
 }
 

@@ -238,7 +238,7 @@ impl MySqlGuard {
     }
 
     /// Takes back what a handler may have left, while nobody waits.
-    pub(super) async fn tidy(&self, conn: &mut MySqlConnection) -> Result<(), sqlx::Error> {
+    pub(super) async fn clean_up(&self, conn: &mut MySqlConnection) -> Result<(), sqlx::Error> {
         run(conn, self.settling_text()).await?;
         // A temporary table or an open HANDLER ends with the session, and so does the lock that it has.
         self.same_state(conn).await

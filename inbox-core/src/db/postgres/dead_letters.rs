@@ -64,7 +64,7 @@ impl DeadLetterStatements {
              failure = excluded.failure, handler = excluded.handler, \
              attempts = greatest(entry.attempts, excluded.attempts), last_failed_at = now()",
             exhausted = DeadLetterReason::AttemptsExhausted,
-            held = DeadLetterReason::Held,
+            held = DeadLetterReason::Blocked,
         );
         let columns = columns(
             |name| format!("(extract(epoch FROM {name}) * 1000000)::bigint"),

@@ -14,9 +14,9 @@ use self::session::{Answers, Nonce, PostgresGuard, Query, garbled, run, settle};
 use self::statements::{PostgresStatements, counted, judge_existing, number_of, write_begin};
 use super::executor::executor_for_tx;
 use super::{
-    BESIDE_PAYLOAD, ClaimKey, Claimed, Claims, Counted, Dialect, Done, ErrorClass, Existing,
-    Finding, InboxDatabase, Inspection, Interruption, MigrationError, Requisites, Sealed,
-    TraceOfClaim, driver_text, level, migrations, next_step, roll_back_all, schema_findings,
+    BESIDE_PAYLOAD, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Dialect, Done, ErrorClass,
+    Existing, Finding, FoundClaim, InboxDatabase, Inspection, Interruption, MigrationError,
+    Requisites, driver_text, level, migrations, next_step, roll_back_all, schema_findings,
     uneven_depth,
 };
 use crate::dead_letter::FailureText;
@@ -185,7 +185,7 @@ impl InboxDatabase for Postgres {
         None
     }
 
-    async fn tidy(
+    async fn clean_up(
         conn: &mut PgConnection,
         statements: &PostgresStatements,
         guard: &mut PostgresGuard,
@@ -213,7 +213,7 @@ impl InboxDatabase for Postgres {
             "BEGIN ISOLATION LEVEL {level} READ WRITE; SET LOCAL lock_timeout = {wait}; \
              SET LOCAL idle_in_transaction_session_timeout = {idle}",
             level = options.isolation.as_sql(),
-            wait = milliseconds(options.claim_wait),
+            wait = milliseconds(options.claim_timeout),
             idle = milliseconds(idle),
         )
     }
@@ -258,20 +258,20 @@ impl InboxDatabase for Postgres {
         Ok(())
     }
 
-    async fn seal(
+    async fn fence_and_commit(
         conn: &mut PgConnection,
         statements: &PostgresStatements,
         guard: &mut PostgresGuard,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> (Sealed, Option<Result<Vec<Claimed>, sqlx::Error>>) {
+    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>) {
         if let Some(depth) = uneven_depth::<Self>(conn) {
-            return (Sealed::Uneven(depth), None);
+            return (CommitOutcome::Uneven(depth), None);
         }
         let mut text = String::with_capacity(1536);
         let nonce = Nonce::new();
         let Ok(to_commit) = statements.write_seal(&mut text, guard, done, &nonce) else {
-            return (Sealed::Gone, None);
+            return (CommitOutcome::Gone, None);
         };
         let preparing = next.map(|claims| {
             text.push_str("; ");
@@ -295,12 +295,12 @@ impl InboxDatabase for Postgres {
         let is_proven = answers.rows_before.starts_with(&[0, 1])
             && proof.and_then(|proof| proof.split(' ').next()) == Some("1");
         if answers.completed > 1 && !is_proven {
-            return (Sealed::Garbled, None);
+            return (CommitOutcome::Garbled, None);
         }
         if answers.completed < to_commit {
             let sealed = match answers.error {
                 Some(error) => statements.not_committed(guard, answers.completed, to_commit, error),
-                None => Sealed::Garbled,
+                None => CommitOutcome::Garbled,
             };
             return (sealed, None);
         }
@@ -308,18 +308,21 @@ impl InboxDatabase for Postgres {
         guard.is_open = next.is_some();
         let rows = answers.rows.split_off(1);
         let claimed = PostgresStatements::judge_next(guard, next, &nonce, &rows, answers.error);
-        (Sealed::Committed, claimed)
+        (CommitOutcome::Committed, claimed)
     }
 
     fn may_have_committed(guard: &PostgresGuard) -> bool {
         guard.sent_commit
     }
 
-    async fn step(conn: &mut PgConnection, guard: &mut PostgresGuard) -> Result<(), sqlx::Error> {
+    async fn savepoint(
+        conn: &mut PgConnection,
+        guard: &mut PostgresGuard,
+    ) -> Result<(), sqlx::Error> {
         run(conn, next_step(&mut guard.step)).await
     }
 
-    async fn take_back(
+    async fn roll_back_message(
         conn: &mut PgConnection,
         statements: &PostgresStatements,
         guard: &mut PostgresGuard,
@@ -424,7 +427,7 @@ impl InboxDatabase for Postgres {
         }
     }
 
-    async fn dismiss(
+    async fn skip(
         conn: &mut PgConnection,
         statements: &PostgresStatements,
         guard: &mut PostgresGuard,
@@ -488,12 +491,12 @@ impl InboxDatabase for Postgres {
         Ok(())
     }
 
-    async fn trace(
+    async fn find_claim(
         conn: &mut PgConnection,
         statements: &PostgresStatements,
         key: ClaimKey<'_>,
         mark: Option<&str>,
-    ) -> Result<TraceOfClaim, sqlx::Error> {
+    ) -> Result<FoundClaim, sqlx::Error> {
         // What the handler did to this session (a role without rights) must not hide the claim.
         settle(conn, statements).await?;
         if statements.behind_pooler {
@@ -516,13 +519,13 @@ impl InboxDatabase for Postgres {
             run(conn, "COMMIT").await?;
         }
         let Some(row) = row else {
-            return Ok(TraceOfClaim::Absent);
+            return Ok(FoundClaim::Absent);
         };
         let written_by: String = row.try_get(0)?;
         Ok(if mark.is_none_or(|mark| mark == written_by) {
-            TraceOfClaim::Ours
+            FoundClaim::Ours
         } else {
-            TraceOfClaim::Foreign
+            FoundClaim::Foreign
         })
     }
 

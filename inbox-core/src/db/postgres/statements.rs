@@ -12,8 +12,8 @@ use super::literals::{bytes_of_hex, literal, write_array, write_text, write_text
 use super::session::{Nonce, PostgresGuard, Preparing, Query, garbled};
 use super::{CONNECTION_CHECK, DROP_LEFTOVERS, retention, sqlstate, stored};
 use crate::db::{
-    Claim, ClaimKey, Claimed, Claims, Counted, Done, Existing, InboxDatabase as _, Kept, Sealed,
-    Statement, write_hex,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, Existing, InboxDatabase as _,
+    Kept, Statement, write_hex,
 };
 use crate::dead_letter::DeadLetterReason;
 use crate::handler::Isolation;
@@ -305,37 +305,37 @@ impl PostgresStatements {
         answered: usize,
         to_commit: usize,
         error: sqlx::Error,
-    ) -> Sealed {
+    ) -> CommitOutcome {
         let from_server = error.as_database_error().is_some();
         match answered {
             // Not even a server that went away ran COMMIT when the proof before it was not answered. Without a
             // word from the server it may have run all of it.
             0 | 1 if from_server => match sqlstate(&error).as_deref() {
                 // in_failed_sql_transaction
-                Some("25P02") => Sealed::Aborted,
+                Some("25P02") => CommitOutcome::Aborted,
                 // division_by_zero: no such row, no proof
-                Some("22012") => Sealed::Gone,
+                Some("22012") => CommitOutcome::Gone,
                 // invalid_sql_statement_name: this is another session, so the transaction has ended
-                Some("26000") if guard.behind_pooler => Sealed::Gone,
-                _ => Sealed::Unproven(error),
+                Some("26000") if guard.behind_pooler => CommitOutcome::Gone,
+                _ => CommitOutcome::Unproven(error),
             },
             // The claim is in this transaction, so it could write: only its handler can have ended that. The same
             // goes for a statement timeout.
             n if n + 1 < to_commit
                 && matches!(sqlstate(&error).as_deref(), Some("25006" | "57014")) =>
             {
-                Sealed::Unproven(error)
+                CommitOutcome::Unproven(error)
             }
             // serialization_failure: its transaction is open still, and is rolled back like one whose COMMIT was refused.
             n if n + 1 < to_commit && sqlstate(&error).as_deref() == Some("40001") => {
-                Sealed::Refused(error)
+                CommitOutcome::Refused(error)
             }
-            n if n + 1 < to_commit && from_server => Sealed::Failed(error),
+            n if n + 1 < to_commit && from_server => CommitOutcome::Failed(error),
             n if n + 1 == to_commit && Postgres::is_known_rollback(&error) => {
                 guard.is_open = false;
-                Sealed::Refused(error)
+                CommitOutcome::Refused(error)
             }
-            _ => Sealed::Unknown(error),
+            _ => CommitOutcome::Unknown(error),
         }
     }
 
@@ -390,7 +390,7 @@ impl PostgresStatements {
                  AND reason OPERATOR(pg_catalog.<>) ALL ('{{{escaped},{collision}}}'::pg_catalog.text[]) \
                  UNION ALL SELECT pg_catalog.concat_ws(' ', $3, '0 0 parked', message_id) FROM {messages} {row} \
                  AND status OPERATOR(pg_catalog.<>) 'done'",
-                escaped = DeadLetterReason::Escaped,
+                escaped = DeadLetterReason::HandlerCommitted,
                 collision = DeadLetterReason::Collision,
             )
         };

@@ -13,10 +13,10 @@ use self::dead_letters::DeadLetterStatements;
 use super::dead_letters::{DeadLetterStore as _, holds};
 use super::executor::executor_for_tx;
 use super::{
-    BESIDE_PAYLOAD, Claim, ClaimKey, Claimed, Claims, Counted, Dialect, Done, ErrorClass, Existing,
-    Finding, InboxDatabase, Inspection, Interruption, Kept, MigrationError, Requisites, Sealed,
-    Statement, TraceOfClaim, driver_text, migrations, next_step, roll_back_all, schema_findings,
-    uneven_depth, withdraw_claim,
+    BESIDE_PAYLOAD, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Dialect, Done,
+    ErrorClass, Existing, Finding, FoundClaim, InboxDatabase, Inspection, Interruption, Kept,
+    MigrationError, Requisites, Statement, driver_text, migrations, next_step, roll_back_all,
+    schema_findings, uneven_depth, withdraw_claim,
 };
 use crate::dead_letter::FailureText;
 use crate::handler::Isolation;
@@ -72,7 +72,7 @@ pub struct SqliteStatements {
     forget_start: Statement,
     forget_only_start: Statement,
     stored: stored::StoredStatements,
-    claim_wait: Duration,
+    claim_timeout: Duration,
     retention: retention::RetentionStatements,
 }
 
@@ -257,7 +257,7 @@ impl InboxDatabase for Sqlite {
         }
         Ok(Inspection {
             findings,
-            statements: SqliteStatements::new(tables, requisites.claim_wait),
+            statements: SqliteStatements::new(tables, requisites.claim_timeout),
             // SQLITE_MAX_LENGTH
             largest_payload: (1_000_000_000 - BESIDE_PAYLOAD, "the largest row"),
         })
@@ -271,7 +271,7 @@ impl InboxDatabase for Sqlite {
         let busy_timeout: i64 = sqlx::query_scalar("PRAGMA busy_timeout")
             .fetch_one(&mut *conn)
             .await?;
-        set_busy_timeout(conn, milliseconds(statements.claim_wait)).await?;
+        set_busy_timeout(conn, milliseconds(statements.claim_timeout)).await?;
         let temporary = temporary(conn).await?;
         let guard = SqliteGuard {
             armed: Arc::default(),
@@ -333,7 +333,7 @@ impl InboxDatabase for Sqlite {
         // which no waiting helps.
         format!(
             "PRAGMA busy_timeout = {}; BEGIN IMMEDIATE",
-            milliseconds(options.claim_wait)
+            milliseconds(options.claim_timeout)
         )
     }
 
@@ -371,17 +371,17 @@ impl InboxDatabase for Sqlite {
         Ok(())
     }
 
-    async fn seal(
+    async fn fence_and_commit(
         conn: &mut SqliteConnection,
         statements: &SqliteStatements,
         guard: &mut SqliteGuard,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> (Sealed, Option<Result<Vec<Claimed>, sqlx::Error>>) {
-        let sealed = statements.seal(conn, guard, done).await;
+    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>) {
+        let sealed = statements.fence_and_commit(conn, guard, done).await;
         match next {
             // Nothing is on the way between us and an embedded database that could be saved.
-            Some(next) if matches!(sealed, Sealed::Committed) => (
+            Some(next) if matches!(sealed, CommitOutcome::Committed) => (
                 sealed,
                 Some(Self::claim(conn, statements, guard, next).await),
             ),
@@ -393,11 +393,14 @@ impl InboxDatabase for Sqlite {
         guard.sent_commit
     }
 
-    async fn step(conn: &mut SqliteConnection, guard: &mut SqliteGuard) -> Result<(), sqlx::Error> {
+    async fn savepoint(
+        conn: &mut SqliteConnection,
+        guard: &mut SqliteGuard,
+    ) -> Result<(), sqlx::Error> {
         execute(conn, next_step(&mut guard.step)).await
     }
 
-    async fn take_back(
+    async fn roll_back_message(
         conn: &mut SqliteConnection,
         statements: &SqliteStatements,
         guard: &mut SqliteGuard,
@@ -464,7 +467,7 @@ impl InboxDatabase for Sqlite {
         Ok(keys.iter().map(existing).collect())
     }
 
-    async fn dismiss(
+    async fn skip(
         conn: &mut SqliteConnection,
         statements: &SqliteStatements,
         guard: &mut SqliteGuard,
@@ -489,21 +492,21 @@ impl InboxDatabase for Sqlite {
         Ok(())
     }
 
-    async fn trace(
+    async fn find_claim(
         conn: &mut SqliteConnection,
         statements: &SqliteStatements,
         key: ClaimKey<'_>,
         mark: Option<&str>,
-    ) -> Result<TraceOfClaim, sqlx::Error> {
+    ) -> Result<FoundClaim, sqlx::Error> {
         let received_at: Option<String> = sqlx::query_scalar(statements.trace.text())
             .bind(key.message_id)
             .bind(key.consumer)
             .fetch_optional(conn)
             .await?;
         Ok(match received_at {
-            None => TraceOfClaim::Absent,
-            Some(received_at) if mark.is_none_or(|mark| mark == received_at) => TraceOfClaim::Ours,
-            Some(_) => TraceOfClaim::Foreign,
+            None => FoundClaim::Absent,
+            Some(received_at) if mark.is_none_or(|mark| mark == received_at) => FoundClaim::Ours,
+            Some(_) => FoundClaim::Foreign,
         })
     }
 
@@ -620,57 +623,57 @@ impl SqliteStatements {
     }
 
     /// Fence, the forgetting of failures and COMMIT.
-    async fn seal(
+    async fn fence_and_commit(
         &self,
         conn: &mut SqliteConnection,
         guard: &mut SqliteGuard,
         done: &Done<'_>,
-    ) -> Sealed {
+    ) -> CommitOutcome {
         guard.sent_commit = false;
         for (statement, keys) in self.count_claims.pieces(done.keys) {
             let counted = by_keys(statement, keys).fetch_one(&mut *conn).await;
             match counted.and_then(|row| row.try_get::<i64, _>(0)) {
                 Ok(counted) if usize::try_from(counted) == Ok(keys.len()) => {}
-                Ok(_) => return Sealed::Gone,
-                Err(error) => return Sealed::Unproven(error),
+                Ok(_) => return CommitOutcome::Gone,
+                Err(error) => return CommitOutcome::Unproven(error),
             }
         }
         // Not before an answer of the driver's thread: until then it may be busy with the rollback of a savepoint
         // that the handler dropped.
         if let Some(depth) = uneven_depth::<Sqlite>(conn) {
-            return Sealed::Uneven(depth);
+            return CommitOutcome::Uneven(depth);
         }
         // SQLite has no aborted transactions: a swallowed error leaves the transaction as it was before the
         // statement, or rolls all of it back, and then the savepoint is gone.
         match execute(conn, format!("RELEASE {}", guard.fence)).await {
             Ok(()) => {}
             // SQLITE_ERROR, "no such savepoint"
-            Err(error) if result_code(&error) == Some(1) => return Sealed::Gone,
-            Err(error) => return Sealed::Unproven(error),
+            Err(error) if result_code(&error) == Some(1) => return CommitOutcome::Gone,
+            Err(error) => return CommitOutcome::Unproven(error),
         }
         for key in done.keys.iter().filter(|_| done.have_failures) {
             match Sqlite::forget_counted(conn, self, *key).await {
                 Ok(_) => {}
                 // SQLITE_READONLY: the claim was written, so only its handler can have ended that.
                 Err(error) if result_code(&error).map(|code| code & 0xff) == Some(8) => {
-                    return Sealed::Unproven(error);
+                    return CommitOutcome::Unproven(error);
                 }
-                Err(error) => return Sealed::Failed(error),
+                Err(error) => return CommitOutcome::Failed(error),
             }
         }
         guard.sent_commit = true;
         match Sqlite::commit(conn, guard).await {
-            Ok(()) => Sealed::Committed,
+            Ok(()) => CommitOutcome::Committed,
             // Somebody reads the file: no fault of the message's.
             Err(error) if Sqlite::classify(&error) == ErrorClass::Transient => {
-                Sealed::Failed(error)
+                CommitOutcome::Failed(error)
             }
-            Err(error) if Sqlite::is_known_rollback(&error) => Sealed::Refused(error),
-            Err(error) => Sealed::Unknown(error),
+            Err(error) if Sqlite::is_known_rollback(&error) => CommitOutcome::Refused(error),
+            Err(error) => CommitOutcome::Unknown(error),
         }
     }
 
-    fn new(tables: &Tables, claim_wait: Duration) -> Self {
+    fn new(tables: &Tables, claim_timeout: Duration) -> Self {
         // With the schema: a handler's temporary table of the same name would be found first.
         let qualified = |name: &str| format!("main.{}", quoted(name));
         let processed = qualified(tables.processed_name());
@@ -734,7 +737,7 @@ impl SqliteStatements {
                 "DELETE FROM {attempts} WHERE {key} AND attempts = 0 AND starts <= 1"
             )),
             stored: stored::StoredStatements::new(&messages),
-            claim_wait,
+            claim_timeout,
             retention: retention::RetentionStatements::new(
                 &processed,
                 &attempts,

@@ -39,7 +39,7 @@ const _: () = {
                 __inbox::__private::HandlerSpec::of::<Self>("billing")
                     .on(&["OrderPlaced", "OrderChanged"])
                     .from(&["orders"])
-                    .key(__inbox::__private::DedupKey::Header("x-event-id"))
+                    .id(__inbox::__private::IdFrom::Header("x-event-id"))
                     .timeout(::core::time::Duration::from_millis(120000u64))
                     .max_attempts(3u32)
                     .retry(

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BoxError, Capabilities, DedupKey, Deliveries, Delivery, Envelope, IdSource,
-    Learned, Needs, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, BoxError, Capabilities, Deliveries, Delivery, Envelope, IdFrom, IdSource, Learned,
+    Needs, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 use tokio::sync::Notify;
 
@@ -259,7 +259,7 @@ impl Deliveries for LosesAckDeliveries {
             && !self.lost.0.load(Ordering::SeqCst)
             && delivery
                 .envelope
-                .identify(DedupKey::MessageId, &self.id_sources, None)
+                .identify(IdFrom::MessageId, &self.id_sources, None)
                 .is_ok_and(|id| id.as_str() == self.message)
         {
             let mut token = self.token.lock().unwrap_or_else(PoisonError::into_inner);

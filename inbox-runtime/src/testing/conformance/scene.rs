@@ -183,7 +183,7 @@ pub(super) fn inbox(pool: &SqlitePool, source: impl Source, scene: &Scene) -> In
         .source("orders", source)
         .register(Bill(scene.clone()))
         .messages_per_transaction(1)
-        .longest_hold(HOLD)
+        .longest_delay_in_memory(HOLD)
         .retry(
             RetryPolicy::default()
                 .first_delay(Duration::from_millis(100))

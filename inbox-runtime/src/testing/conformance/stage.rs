@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::{
-    Assignment, BoxError, Capabilities, DedupKey, Deliveries, Delivery, IdSource, Settle,
+    Assignment, BoxError, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Settle,
     SettleError, SettleToken, Source, Verdict,
 };
 
@@ -170,7 +170,7 @@ impl Opened {
     fn named(&self, delivery: Delivery) -> Taken {
         let id = delivery
             .envelope
-            .identify(DedupKey::MessageId, &self.id_sources, None);
+            .identify(IdFrom::MessageId, &self.id_sources, None);
         Taken {
             id: id.map(|id| id.to_string()).unwrap_or_default(),
             delivery,

@@ -181,7 +181,7 @@ async fn inbox<Db: TestDatabase>(
         .first_delay(Duration::from_millis(2))
         .longest_delay(Duration::from_millis(10));
     let builder = Inbox::builder(pool.clone())
-        .source("orders", broker.source(queue))
+        .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)
         .broken_after(u32::MAX)

@@ -8,8 +8,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, DeadLetter, DeadLetterReason, Done, ExistingEntry,
-    FailureText, Layout, Requisites, Sealed, Session, TransactionOptions,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, DeadLetterReason, Done,
+    ExistingEntry, FailureText, Layout, Requisites, Session, TransactionOptions,
 };
 use inbox_guarantees::tap::{From, Listener, Tap};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order};
@@ -129,9 +129,9 @@ struct Bench<Db: TestDatabase> {
 impl<Db: Answering> Bench<Db> {
     async fn new() -> Self {
         let sandbox = Db::fresh(3).await;
-        let claim_wait = Duration::from_secs(5);
+        let claim_timeout = Duration::from_secs(5);
         let requisites = Requisites {
-            claim_wait,
+            claim_timeout,
             longest_handler: Duration::from_secs(30),
             behind_pooler: false,
         };
@@ -140,7 +140,7 @@ impl<Db: Answering> Bench<Db> {
         let layout = Layout::new(found.unwrap().statements);
         let begin = layout.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
-            claim_wait,
+            claim_timeout,
             idle_limit: Duration::from_secs(60),
         });
         drop(conn);
@@ -167,8 +167,8 @@ impl<Db: Answering> Bench<Db> {
     }
 }
 
-fn committed(sealed: &Sealed) {
-    assert!(matches!(sealed, Sealed::Committed), "{sealed:?}");
+fn committed(sealed: &CommitOutcome) {
+    assert!(matches!(sealed, CommitOutcome::Committed), "{sealed:?}");
 }
 
 on_each_database! {
@@ -189,18 +189,18 @@ on_each_database! {
             Work::One => {
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
-                committed(&session.seal(&done(&[a]), None).await.0);
+                committed(&session.fence_and_commit(&done(&[a]), None).await.0);
             }
             Work::Ahead | Work::Flushed => {
                 let is_durable = matches!(work, Work::Ahead);
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
                 let next = bench.claims(&claims[1..2]);
-                let (sealed, claimed) = session.seal(&Done { is_durable, ..done(&[a]) }, Some(&next)).await;
+                let (sealed, claimed) = session.fence_and_commit(&Done { is_durable, ..done(&[a]) }, Some(&next)).await;
                 committed(&sealed);
                 claimed.unwrap()?;
                 book(&mut session, &ids[1]).await?;
-                committed(&session.seal(&Done { is_durable, ..done(&[b]) }, None).await.0);
+                committed(&session.fence_and_commit(&Done { is_durable, ..done(&[b]) }, None).await.0);
                 if !is_durable {
                     session.flush().await?;
                 }
@@ -208,32 +208,32 @@ on_each_database! {
             Work::Shared => {
                 session.claim(&bench.claims(&claims)).await?;
                 for id in ids {
-                    session.step().await?;
+                    session.savepoint().await?;
                     book(&mut session, id).await?;
                 }
-                session.take_back(c).await?;
-                committed(&session.seal(&done(&[a, b]), None).await.0);
+                session.roll_back_message(c).await?;
+                committed(&session.fence_and_commit(&done(&[a, b]), None).await.0);
             }
             Work::Duplicate => {
                 let claimed = session.claim(&bench.claims(&claims[..1])).await?;
                 assert_eq!(claimed, [Claimed::Duplicate]);
                 let next = bench.claims(&claims[1..2]);
-                let (_, claimed) = session.dismiss(&[a], Some(&next)).await?;
+                let (_, claimed) = session.skip(&[a], Some(&next)).await?;
                 claimed.unwrap()?;
                 book(&mut session, &ids[1]).await?;
-                committed(&session.seal(&done(&[b]), None).await.0);
+                committed(&session.fence_and_commit(&done(&[b]), None).await.0);
             }
             Work::Failure => {
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
                 session.roll_back().await?;
-                session.trace(a, None).await?;
+                session.find_claim(a, None).await?;
                 session.begin(&bench.begin).await?;
                 session.record_failure(a, &FailureText::new("it fails"), false).await?;
                 session.commit().await?;
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
-                committed(&session.seal(&Done { have_failures: true, ..done(&[a]) }, None).await.0);
+                committed(&session.fence_and_commit(&Done { have_failures: true, ..done(&[a]) }, None).await.0);
             }
             Work::Dead => dead(bench, &mut session, &claims[..1], &envelopes[0]).await?,
         }
@@ -274,9 +274,9 @@ on_each_database! {
                     book(&mut session, id).await?;
                     let keys = [key(id)];
                     let done = Done { have_failures: true, ..done(&keys) };
-                    committed(&session.seal(&done, None).await.0);
+                    committed(&session.fence_and_commit(&done, None).await.0);
                 }
-                _ => drop(session.dismiss(&[key(id)], None).await?),
+                _ => drop(session.skip(&[key(id)], None).await?),
             }
         }
         session.release().await;

@@ -85,7 +85,7 @@ impl<M: Manner> Rig for Memory<M> {
 
     fn source(&self) -> MemorySource {
         let capabilities = M::capabilities(self.setup);
-        self.broker.source(QUEUE).behave_as(capabilities)
+        self.broker.queue(QUEUE).behave_as(capabilities)
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {

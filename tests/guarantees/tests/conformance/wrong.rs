@@ -102,7 +102,7 @@ impl<const FAULT: usize> Rig for Wrong<FAULT> {
         }
         WrongSource {
             fault: FAULTS[FAULT],
-            source: self.broker.source(QUEUE).behave_as(capabilities),
+            source: self.broker.queue(QUEUE).behave_as(capabilities),
         }
     }
 
