@@ -563,7 +563,7 @@ mod tests {
         ] {
             let facts = SourceFacts {
                 id_sources: places,
-                ..queue("orders")
+                ..source("orders")
             };
             let found = sources(&[facts], &[spec("billing")]);
             assert!(found.len() == 1 && found[0].contains(word), "{found:?}");
@@ -580,7 +580,7 @@ mod tests {
         assert!(id_spaces(&one, &two, &shared).is_empty());
         let scoped = ["eu", "us"].map(|name| SourceFacts {
             id_scope: Some(name.to_owned()),
-            ..queue(name)
+            ..source(name)
         });
         assert!(id_spaces(&one, &scoped, &[]).is_empty());
         assert!(id_spaces(&[spec("billing").from(&["eu"])], &two, &[]).is_empty());
