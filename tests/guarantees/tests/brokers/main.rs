@@ -1,0 +1,8 @@
+//! The inbox on each real broker, beyond what the conformance suite asks of all.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+
+mod group_settle;
+mod kafka;
+mod nats;
+mod rabbitmq;
