@@ -16,32 +16,24 @@
 
 #[doc(hidden)]
 pub mod __private;
-mod batch;
-mod consumer;
+mod broker;
 mod db;
 mod dead_letter;
-mod delivery;
-mod document;
-mod envelope;
 mod error;
-mod extract;
 mod handler;
-mod identity;
-mod incoming;
 mod message;
-mod pointer;
-mod registration;
 mod session;
-mod source;
 mod tables;
 mod tx;
 
-pub use batch::{Batch, Batched, FromBatch, Messages, SingleMessage};
-pub use consumer::{ConsumerName, InvalidConsumerName};
+pub use broker::{
+    Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, PublishError, Publisher,
+    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+};
 pub use db::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect, Done,
     ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Interruption,
-    Kept, MigrationError, PayloadHash, PurgeBatch, PurgePosition, Purged, Requisites, Retention,
+    Isolation, Kept, MigrationError, PurgeBatch, PurgePosition, Purged, Requisites, Retention,
     Severity,
     stored::{Lease, LeaseTerms, LeasedMessage, MessageStore, WaitingMessage},
 };
@@ -49,34 +41,21 @@ pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
 };
-pub use delivery::Delivery;
-pub use document::InvalidDocument;
-pub use envelope::{Envelope, Headers};
-pub use error::{
-    BoxError, CallError, DecodeError, ExtractError, HandlerError, HandlerOutcome, IntoHandlerError,
-};
-pub use extract::{
-    Attempt, FromDelivery, IdempotencyKey, Requirements, SharedState, State, StateMap,
-    StateRequirement,
-};
+pub use error::{BoxError, HandlerError};
 pub use handler::{
-    BatchLimits, Handler, HandlerFn, HandlerFuture, HandlerSpec, IdFrom, Isolation, OrderBy,
-    RetryDelays,
+    Attempt, Batch, BatchLimits, Batched, CallError, DecodeError, ExtractError, FromBatch,
+    FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
+    HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Message, Messages, Requirements,
+    RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap, StateRequirement,
 };
-pub use identity::{
-    CLOUD_EVENTS_JSON, IdProblem, IdSource, InvalidMessageId, MAX_ID_BYTES, MessageId,
-    broker_side_identifier,
+pub use message::{
+    CLOUD_EVENTS_JSON, ConsumerName, Envelope, Headers, IdFrom, IdProblem, IdSource,
+    InvalidConsumerName, InvalidDocument, InvalidMessageId, MAX_ID_BYTES, MessageId, OrderBy,
+    PayloadHash, broker_side_identifier,
 };
-pub use incoming::Incoming;
-pub use message::Message;
-pub use registration::{HandlerOn, SameDatabase};
 pub use session::{Layout, Session, TransactionOptions};
-pub use source::{
-    Assignment, Capabilities, Deliveries, Learned, Needs, PublishError, Publisher, Settle,
-    SettleError, SettleToken, Source, SourceError, Verdict,
-};
 pub use tables::{InvalidTableNames, Tables};
-pub use tx::{HandlerTx, Savepoint, Tx};
+pub use tx::{Savepoint, Tx};
 
 #[cfg(feature = "macros")]
 #[doc = include_str!("../docs/inbox_handler.md")]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use crate::db::Isolation;
 use crate::db::stored::WaitingMessage;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
@@ -11,7 +12,6 @@ use crate::db::{
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::HandlerError;
-use crate::handler::Isolation;
 use crate::tx::{OnDrop, Tx, database_error};
 
 /// What a transaction must state when it begins.

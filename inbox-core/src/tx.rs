@@ -7,10 +7,8 @@ use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use sqlx_core::transaction::TransactionManager;
 
-use crate::db::{ErrorClass, InboxDatabase, sealed::Sealed};
+use crate::db::{ErrorClass, InboxDatabase};
 use crate::error::HandlerError;
-use crate::extract::Requirements;
-use crate::handler::{CallFn, HandlerFn, HandlerSpec};
 
 /// The transaction that a handler works in: the claim of its message is already in it.
 ///
@@ -269,40 +267,6 @@ impl<Db: InboxDatabase> fmt::Debug for Savepoint<'_, Db> {
         f.debug_struct("Savepoint")
             .field("open", &self.open)
             .finish_non_exhaustive()
-    }
-}
-
-/// The type of a handler's second parameter, behind its `&mut`.
-#[diagnostic::on_unimplemented(
-    message = "the second parameter of an inbox handler must be `&mut Tx<DB>`, found `&mut {Self}`",
-    label = "not an inbox transaction",
-    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an executor of sqlx and dereferences to the connection",
-    note = "statements run through anything else are not rolled back together with the claim"
-)]
-pub trait HandlerTx: Sized + Sealed {
-    /// The database.
-    type Db: InboxDatabase;
-
-    /// The handler that takes this transaction. The generated code asks for the type by it.
-    #[doc(hidden)]
-    fn handler(
-        spec: HandlerSpec,
-        requirements: &'static [fn(&mut Requirements)],
-        call: CallFn<Self>,
-    ) -> HandlerFn<Self::Db>;
-}
-
-impl<Db: InboxDatabase> Sealed for Tx<Db> {}
-
-impl<Db: InboxDatabase> HandlerTx for Tx<Db> {
-    type Db = Db;
-
-    fn handler(
-        spec: HandlerSpec,
-        requirements: &'static [fn(&mut Requirements)],
-        call: CallFn<Self>,
-    ) -> HandlerFn<Db> {
-        HandlerFn::new(spec, requirements, call)
     }
 }
 

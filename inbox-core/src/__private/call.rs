@@ -7,9 +7,7 @@ use std::future::{Future, ready};
 
 use futures_util::FutureExt as _;
 
-use crate::error::{CallError, DecodeError, ExtractError};
-use crate::handler::HandlerFuture;
-use crate::incoming::Incoming;
+use crate::handler::{CallError, DecodeError, ExtractError, HandlerFuture, Incoming};
 
 /// What a handler answers to the runtime.
 pub type Called = Result<(), CallError>;

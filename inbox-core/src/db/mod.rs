@@ -7,14 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
 use sqlx::{Database, Pool, SqlSafeStr as _};
 use sqlx_core::transaction::TransactionManager;
 
 use crate::db::stored::MessageStore;
 use crate::dead_letter::FailureText;
-use crate::envelope::Envelope;
-use crate::handler::Isolation;
+use crate::message::{Envelope, PayloadHash};
 use crate::session::TransactionOptions;
 use crate::tables::Tables;
 
@@ -35,6 +33,9 @@ pub(crate) mod stored;
 pub use dead_letters::DeadLetterStore;
 
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
+
+mod isolation;
+pub use isolation::Isolation;
 
 pub(crate) mod sealed {
     /// A wrong implementation of [`super::InboxDatabase`] would break the guarantee: only ours exist.
@@ -386,35 +387,6 @@ pub enum Existing {
         /// The hash of its payload, where it was stored.
         payload_hash: Option<Vec<u8>>,
     },
-}
-
-/// The SHA-256 of a payload behind one byte that names the algorithm, so that another one can follow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PayloadHash([u8; 33]);
-
-impl PayloadHash {
-    const SHA_256: u8 = 1;
-
-    /// The hash of a payload.
-    #[must_use]
-    pub fn of(payload: &[u8]) -> Self {
-        let mut bytes = [Self::SHA_256; 33];
-        let (_, digest) = bytes.split_at_mut(1);
-        digest.copy_from_slice(&Sha256::digest(payload));
-        Self(bytes)
-    }
-
-    /// Algorithm and digest, as stored.
-    #[must_use]
-    pub const fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// Whether the stored hash is of the same algorithm and says that the payload was another one.
-    #[must_use]
-    pub fn contradicts(&self, stored: Option<&[u8]>) -> bool {
-        stored.is_some_and(|stored| stored.first() == self.0.first() && stored != self.0)
-    }
 }
 
 /// The answer to a claim.
@@ -815,20 +787,4 @@ pub(crate) fn schema_findings(
         }
     }
     findings
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hashes_of_another_algorithm_contradict_nothing() {
-        let hash = PayloadHash::of(b"a");
-        assert!(!hash.contradicts(None));
-        assert!(!hash.contradicts(Some(hash.as_bytes())));
-        assert!(hash.contradicts(Some(PayloadHash::of(b"b").as_bytes())));
-        let mut newer = PayloadHash::of(b"b").as_bytes().to_vec();
-        newer[0] = 2;
-        assert!(!hash.contradicts(Some(&newer)));
-    }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::db::{ClaimKey, Dialect};
-use crate::document::InvalidDocument;
-use crate::envelope::Envelope;
+use crate::message::Envelope;
+use crate::message::InvalidDocument;
 
 /// The table of messages that wait in the database.
 ///

@@ -1,9 +1,10 @@
+//! A dead letter as it is read back.
+
 use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use crate::document::InvalidDocument;
-use crate::envelope::Envelope;
+use crate::message::{Envelope, InvalidDocument};
 
 /// A dead letter as it is kept, without its payload and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]

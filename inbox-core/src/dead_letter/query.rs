@@ -1,4 +1,6 @@
-use super::DeadLetterReason;
+//! Filters and paging for lists of dead letters.
+
+use super::reason::DeadLetterReason;
 
 /// Which dead letters are asked for: all conditions hold together.
 ///

@@ -32,8 +32,8 @@ use super::{
     MigrationError, Requisites, Statement, driver_text, level, migrations, roll_back_all,
     uneven_depth, withdraw_claim, write_hex,
 };
+use crate::db::Isolation;
 use crate::dead_letter::FailureText;
-use crate::handler::Isolation;
 use crate::session::TransactionOptions;
 use crate::tables::Tables;
 

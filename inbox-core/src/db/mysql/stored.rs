@@ -11,7 +11,7 @@ use crate::db::stored::{
     remaining,
 };
 use crate::db::{ClaimKey, Statement};
-use crate::envelope::Envelope;
+use crate::message::Envelope;
 
 /// Texts about the table of messages that wait.
 #[derive(Debug)]

@@ -19,8 +19,8 @@ use super::{
     Requisites, driver_text, level, migrations, next_step, roll_back_all, schema_findings,
     uneven_depth,
 };
+use crate::db::Isolation;
 use crate::dead_letter::FailureText;
-use crate::handler::Isolation;
 use crate::session::TransactionOptions;
 use crate::tables::{Tables, quoted};
 

@@ -11,12 +11,12 @@ use super::inspect::{Effective, restore};
 use super::literals::{bytes_of_hex, literal, write_array, write_text, write_texts};
 use super::session::{Nonce, PostgresGuard, Preparing, Query, garbled};
 use super::{CONNECTION_CHECK, DROP_LEFTOVERS, retention, sqlstate, stored};
+use crate::db::Isolation;
 use crate::db::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, Existing, InboxDatabase as _,
     Kept, Statement, write_hex,
 };
 use crate::dead_letter::DeadLetterReason;
-use crate::handler::Isolation;
 use crate::tables::{Tables, quoted};
 
 /// A condition that holds for every claim, and by which one seems to cost much.

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 use super::inspect::Effective;
 use super::session::{Nonce, PostgresGuard, Prepared, Query};
 use super::statements::PostgresStatements;
+use crate::db::Isolation;
 use crate::db::{Claim, ClaimKey, Claims, Done};
-use crate::envelope::Envelope;
-use crate::handler::Isolation;
+use crate::message::Envelope;
 use crate::tables::Tables;
 
 /// Any text, with what means something to a server or a parser more often than chance has it.

@@ -18,8 +18,8 @@ use super::{
     MigrationError, Requisites, Statement, driver_text, migrations, next_step, roll_back_all,
     schema_findings, uneven_depth, withdraw_claim,
 };
+use crate::db::Isolation;
 use crate::dead_letter::FailureText;
-use crate::handler::Isolation;
 use crate::session::TransactionOptions;
 use crate::tables::{Tables, quoted};
 

@@ -9,7 +9,7 @@ use crate::db::stored::{
     Lease, LeaseTerms, LeasedMessage, MessageStore, WaitingMessage, new_token, remaining,
 };
 use crate::db::{ClaimKey, Statement};
-use crate::envelope::Envelope;
+use crate::message::Envelope;
 
 /// Texts about the table of messages that wait.
 #[derive(Debug)]

@@ -1,3 +1,5 @@
+//! The validated name of a consumer.
+
 use std::fmt;
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
+//! The view of a message that decoders and extractors get.
+
 use std::borrow::Cow;
 
-use crate::consumer::ConsumerName;
-use crate::envelope::Envelope;
-use crate::extract::StateMap;
-use crate::identity::MessageId;
+use super::state::StateMap;
+use crate::message::{ConsumerName, Envelope, MessageId, structured_data};
 
 /// What decoding and extractors see of the message in work.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +77,7 @@ impl<'a> Incoming<'a> {
     #[must_use]
     pub fn body(&self) -> Cow<'a, [u8]> {
         if self.envelope.is_structured_cloud_event() {
-            crate::identity::structured_data(&self.envelope.payload)
+            structured_data(&self.envelope.payload)
         } else {
             Cow::Borrowed(&self.envelope.payload)
         }

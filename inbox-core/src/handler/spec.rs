@@ -1,120 +1,11 @@
+//! The options of a handler, as its attribute states them.
+
 use std::any::type_name;
-use std::fmt;
-use std::future::Future;
 use std::panic::Location;
-use std::pin::Pin;
 use std::time::Duration;
 
-use crate::db::InboxDatabase;
-use crate::error::CallError;
-use crate::extract::Requirements;
-use crate::incoming::Incoming;
-use crate::tx::Tx;
-
-/// The future of one call of a handler.
-pub type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CallError>> + Send + 'a>>;
-
-/// A handler as the runtime sees it. [`HandlerFn`] is the one that [`macro@crate::inbox_handler`] makes.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` is not an inbox handler",
-    label = "expected `name::handler()`",
-    note = "annotate the function with `#[inbox_handler(consumer = \"...\")]` and register `name::handler()`, not the function itself"
-)]
-pub trait Handler: Send + Sync + 'static {
-    /// The database whose transaction the handler takes.
-    type Db: InboxDatabase;
-
-    /// Everything that the attribute said. Asked once, before the first message.
-    fn spec(&self) -> HandlerSpec;
-
-    /// What the parameters need from the builder. Asked once, before the first message.
-    fn requirements(&self, needs: &mut Requirements);
-
-    /// Decodes, extracts and runs the handler in the open transaction.
-    ///
-    /// A handler of single messages gets exactly one; the slice is there for handlers of batches.
-    fn call<'a>(
-        &'a self,
-        incoming: &'a [Incoming<'_>],
-        tx: &'a mut Tx<Self::Db>,
-    ) -> HandlerFuture<'a>;
-}
-
-/// What `name::handler()` returns: the function, and what its attribute said.
-///
-/// Handlers on one database are of one type.
-///
-/// ```
-/// # #[cfg(feature = "postgres")] {
-/// use inbox_core::{HandlerError, HandlerFn, Tx, inbox_handler};
-/// use sqlx::Postgres;
-///
-/// #[inbox_handler(consumer = "billing")]
-/// async fn charge(_account: String, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-///     Ok(())
-/// }
-///
-/// #[inbox_handler(consumer = "shipping")]
-/// async fn ship(_account: String, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-///     Ok(())
-/// }
-///
-/// fn handlers() -> [HandlerFn<Postgres>; 2] {
-///     [charge::handler(), ship::handler()]
-/// }
-/// # assert_eq!(handlers().len(), 2);
-/// # }
-/// ```
-#[must_use = "it gets no messages until it is registered: `.register(name::handler())`"]
-pub struct HandlerFn<Db: InboxDatabase> {
-    spec: HandlerSpec,
-    requirements: &'static [fn(&mut Requirements)],
-    call: CallFn<Tx<Db>>,
-}
-
-/// Decodes, extracts and runs a function that takes `&mut T`.
-pub(crate) type CallFn<T> = for<'a> fn(&'a [Incoming<'_>], &'a mut T) -> HandlerFuture<'a>;
-
-impl<Db: InboxDatabase> HandlerFn<Db> {
-    pub(crate) const fn new(
-        spec: HandlerSpec,
-        requirements: &'static [fn(&mut Requirements)],
-        call: CallFn<Tx<Db>>,
-    ) -> Self {
-        Self {
-            spec,
-            requirements,
-            call,
-        }
-    }
-}
-
-#[diagnostic::do_not_recommend]
-impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
-    type Db = Db;
-
-    fn spec(&self) -> HandlerSpec {
-        self.spec
-    }
-
-    fn requirements(&self, needs: &mut Requirements) {
-        for ask in self.requirements {
-            ask(needs);
-        }
-    }
-
-    fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        (self.call)(incoming, tx)
-    }
-}
-
-impl<Db: InboxDatabase> fmt::Debug for HandlerFn<Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HandlerFn")
-            .field("spec", &self.spec)
-            .finish_non_exhaustive()
-    }
-}
+use crate::db::Isolation;
+use crate::message::{IdFrom, OrderBy};
 
 /// What the attribute said about a handler, with the defaults filled in.
 #[derive(Debug, Clone, Copy)]
@@ -255,36 +146,6 @@ impl HandlerSpec {
     }
 }
 
-/// Where the identity of a message comes from. It must be set by the producer and be the same each time the
-/// message is sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum IdFrom {
-    /// The message id as the source finds it.
-    #[default]
-    MessageId,
-    /// The value of a header.
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
-    Payload(&'static str),
-    /// `source` and `id` of a CloudEvent, which are unique together (CloudEvents 1.0.2, section `id`).
-    CloudEvents,
-}
-
-/// What orders messages among each other. Messages with the same value go to one worker, one after another.
-///
-/// A message without the value, or whose value is no text and no integer, is ordered with no other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OrderBy {
-    /// [`Envelope::key`](crate::Envelope::key): what the broker itself calls the key, the group or the routing key.
-    Key,
-    /// The value of a header.
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
-    Payload(&'static str),
-}
-
 /// What a handler says about the delays after its counted failures. What it does not say is the builder's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -345,43 +206,5 @@ impl BatchLimits {
     pub const fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;
         self
-    }
-}
-
-/// The isolation level of a handler's transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum Isolation {
-    /// Each statement sees what was committed before it. The level that the guarantees are proven for.
-    #[default]
-    ReadCommitted,
-    /// All statements see one snapshot; conflicts are retried.
-    RepeatableRead,
-    /// As if one transaction ran after another; conflicts are retried.
-    Serializable,
-}
-
-impl Isolation {
-    /// The level in SQL's words.
-    #[must_use]
-    pub const fn as_sql(self) -> &'static str {
-        match self {
-            Self::ReadCommitted => "READ COMMITTED",
-            Self::RepeatableRead => "REPEATABLE READ",
-            Self::Serializable => "SERIALIZABLE",
-        }
-    }
-}
-
-/// Stands in for a handler whose definition was rejected with a compile error, so that its registration does
-/// not add a second one.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Rejected(());
-
-impl Rejected {
-    /// The stand-in.
-    #[must_use]
-    pub const fn new() -> Self {
-        Self(())
     }
 }

@@ -1,7 +1,9 @@
+//! Decodes a payload into a handler's first parameter.
+
 use serde::de::DeserializeOwned;
 
-use crate::error::DecodeError;
-use crate::incoming::Incoming;
+use super::incoming::Incoming;
+use super::outcome::DecodeError;
 
 /// A type that a handler can take as its message, decoded from the payload.
 ///

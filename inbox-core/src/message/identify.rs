@@ -1,107 +1,18 @@
+//! Reads the id, the type and the ordering key from an envelope.
+
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::Arc;
 
 use serde_json::value::RawValue;
 
-use crate::envelope::Envelope;
-use crate::handler::{IdFrom, OrderBy};
-use crate::pointer::{self, Found};
-
-/// The longest message id, in bytes; the same on every database.
-pub const MAX_ID_BYTES: usize = 255;
-
-/// The media type of a CloudEvent in structured JSON mode.
-pub const CLOUD_EVENTS_JSON: &str = "application/cloudevents+json";
+use super::envelope::Envelope;
+use super::id::{InvalidMessageId, MessageId};
+use super::place::{IdFrom, IdSource, OrderBy};
+use super::pointer::{self, Found};
 
 /// The prefixes under which brokers carry the attributes of a CloudEvent in binary mode: HTTP and Kafka
 /// (`ce-`, `ce_`) and the two spellings of the AMQP binding.
 const CLOUD_EVENTS_PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
-
-/// The id under which a message is claimed: what its producer called it, byte for byte.
-///
-/// Text of 1 to [`MAX_ID_BYTES`] bytes, not blank, without U+0000 (PostgreSQL text cannot hold it). Never
-/// trimmed, never cut, compared as bytes. As a handler parameter it gives the handler a copy.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct MessageId(Arc<str>);
-
-impl MessageId {
-    /// Checks an id and keeps it.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidMessageId`] says why it cannot be a dedup key.
-    pub fn new(id: &str) -> Result<Self, InvalidMessageId> {
-        if id.is_empty() {
-            Err(InvalidMessageId::Empty)
-        } else if id.chars().all(char::is_whitespace) {
-            Err(InvalidMessageId::Blank)
-        } else if id.len() > MAX_ID_BYTES {
-            Err(InvalidMessageId::TooLong { bytes: id.len() })
-        } else if id.contains('\0') {
-            Err(InvalidMessageId::Nul)
-        } else {
-            Ok(Self(id.into()))
-        }
-    }
-
-    /// The id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for MessageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*self.0, f)
-    }
-}
-
-impl fmt::Display for MessageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl AsRef<str> for MessageId {
-    fn as_ref(&self) -> &str {
-        &self.0
-    }
-}
-
-/// Why a text cannot be a message id.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum InvalidMessageId {
-    /// It has no characters.
-    #[error("the message id is empty")]
-    Empty,
-    /// It has only white space.
-    #[error("the message id is blank")]
-    Blank,
-    /// It does not fit; it is refused, not cut, because two ids cut alike would be one.
-    #[error("the message id has {bytes} bytes, at most {MAX_ID_BYTES} are allowed")]
-    TooLong {
-        /// Its length.
-        bytes: usize,
-    },
-    /// It contains U+0000, which PostgreSQL cannot store in text.
-    #[error("the message id contains the character U+0000")]
-    Nul,
-}
-
-/// Where a source looks for the id of a message, in its order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum IdSource {
-    /// The broker's own property for it, set by the producer (AMQP `message-id`).
-    Property,
-    /// The CloudEvents attribute `id`, in binary or structured mode.
-    CloudEvents,
-    /// A header set by the producer.
-    Header(String),
-}
 
 /// Why a message has no usable identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -150,50 +61,8 @@ impl IdProblem {
     }
 }
 
-/// Why a header or property of this name cannot identify a message, if it cannot: brokers and proxies set it
-/// anew for each delivery, attempt or copy.
-#[must_use]
-pub fn broker_side_identifier(name: &str) -> Option<&'static str> {
-    const PER_DELIVERY: &str =
-        "the broker sets it anew on every delivery, so no duplicate would be found";
-    const PER_COPY: &str =
-        "it names one stored copy, and the same message sent again gets another one";
-    const PER_ATTEMPT: &str = "it is made anew for each request or attempt";
-    const NOT_UNIQUE: &str = "it is not unique to a message";
-    let plain: String = name
-        .chars()
-        .filter(char::is_ascii_alphanumeric)
-        .map(|c| c.to_ascii_lowercase())
-        .collect();
-    match plain.as_str() {
-        "deliverytag"
-        | "redelivered"
-        | "consumertag"
-        | "xdeliverycount"
-        | "deliverycount"
-        | "xdeath"
-        | "xacquiredcount"
-        | "receipthandle"
-        | "approximatereceivecount"
-        | "numdelivered"
-        | "deliveryattempt"
-        | "deliverynumber"
-        | "natsnumdelivered" => Some(PER_DELIVERY),
-        "offset" | "partition" | "sequence" | "xstreamoffset" | "streamsequence"
-        | "natssequence" | "natslastsequence" | "sqsmessageid" | "entryid" => Some(PER_COPY),
-        "traceparent" | "tracestate" | "xrequestid" | "requestid" | "xamzntraceid"
-        | "signature" | "webhooksignature" | "stripesignature" => Some(PER_ATTEMPT),
-        "timestamp" | "receivedat" | "webhooktimestamp" | "md5ofbody" | "exchange"
-        | "routingkey" | "correlationid" => Some(NOT_UNIQUE),
-        name if name.starts_with("xfirstdeath") || name.starts_with("xlastdeath") => {
-            Some(PER_DELIVERY)
-        }
-        _ => None,
-    }
-}
-
 impl Envelope {
-    /// The id under which a consumer claims this message: where `key` says, or where the source looks
+    /// The id under which a consumer claims this message: where `from` says, or where the source looks
     /// (`places`, in order), put behind the source's `scope` if it has one.
     ///
     /// # Errors
@@ -201,11 +70,11 @@ impl Envelope {
     /// [`IdProblem`] when there is none or it cannot be used; nothing is guessed.
     pub fn identify(
         &self,
-        key: IdFrom,
+        from: IdFrom,
         places: &[IdSource],
         scope: Option<&str>,
     ) -> Result<MessageId, IdProblem> {
-        let (place, found) = match key {
+        let (place, found) = match from {
             IdFrom::MessageId => self.look_at(places)?,
             IdFrom::Header(name) => {
                 let place = Place::Header(name);
@@ -415,25 +284,10 @@ pub(crate) fn structured_data(payload: &[u8]) -> Cow<'_, [u8]> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::id::MAX_ID_BYTES;
     use super::*;
 
     const ALL: [IdSource; 2] = [IdSource::Property, IdSource::CloudEvents];
-
-    #[test]
-    fn ids_are_refused_not_repaired() {
-        assert_eq!(MessageId::new(""), Err(InvalidMessageId::Empty));
-        assert_eq!(MessageId::new("   "), Err(InvalidMessageId::Blank));
-        assert_eq!(MessageId::new("a\0b"), Err(InvalidMessageId::Nul));
-        assert_eq!(
-            MessageId::new(&"a".repeat(256)),
-            Err(InvalidMessageId::TooLong { bytes: 256 })
-        );
-        assert_eq!(
-            MessageId::new(" a ").map(|id| id.as_str().to_owned()),
-            Ok(" a ".to_owned())
-        );
-        assert!(MessageId::new(&"a".repeat(MAX_ID_BYTES)).is_ok());
-    }
 
     #[test]
     fn the_property_comes_before_cloud_events() {
@@ -544,23 +398,5 @@ mod tests {
                 .identify(IdFrom::MessageId, &ALL, Some("eu"))
                 .is_err()
         );
-    }
-
-    #[test]
-    fn broker_side_names_are_known_in_any_spelling() {
-        for name in [
-            "delivery_tag",
-            "x-delivery-count",
-            "x-death",
-            "Redelivered",
-            "offset",
-            "X-Request-Id",
-            "traceparent",
-        ] {
-            assert!(broker_side_identifier(name).is_some(), "{name}");
-        }
-        for name in ["x-event-id", "message-id", "webhook-id", "Nats-Msg-Id"] {
-            assert!(broker_side_identifier(name).is_none(), "{name}");
-        }
     }
 }

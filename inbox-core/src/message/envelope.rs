@@ -1,9 +1,12 @@
+//! A message as its producer made it.
+
 use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use crate::identity::CLOUD_EVENTS_JSON;
+/// The media type of a CloudEvent in structured JSON mode.
+pub const CLOUD_EVENTS_JSON: &str = "application/cloudevents+json";
 
 /// A message as its producer made it: identity, type, headers and the payload's own bytes.
 ///
@@ -21,7 +24,7 @@ pub struct Envelope {
     pub content_type: Option<String>,
     /// What the producer wants to correlate this message with.
     pub correlation_id: Option<String>,
-    /// The key that orders this message among others: routing key, partition key, message group.
+    /// The broker's own key: routing key, partition key, message group.
     pub key: Option<String>,
     /// When the producer says it was published.
     pub published_at: Option<SystemTime>,
@@ -69,7 +72,7 @@ impl Envelope {
         self
     }
 
-    /// Sets the ordering key.
+    /// Sets the broker's key.
     #[must_use]
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.key = Some(key.into());

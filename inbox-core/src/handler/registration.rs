@@ -1,10 +1,11 @@
-//! What an inbox on a database takes as a handler. The two traits say what is wrong with anything else.
+//! The bounds of `register`, which give clear compile errors for anything but a handler on the right database.
 
+use super::function::{Handler, HandlerFuture};
+use super::incoming::Incoming;
+use super::outcome::ExtractError;
+use super::spec::HandlerSpec;
+use super::state::Requirements;
 use crate::db::InboxDatabase;
-use crate::error::ExtractError;
-use crate::extract::Requirements;
-use crate::handler::{Handler, HandlerFuture, HandlerSpec, Rejected};
-use crate::incoming::Incoming;
 use crate::tx::Tx;
 
 /// A [`Handler`] that an inbox on the database `Db` can run.
@@ -40,6 +41,19 @@ where
 
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         Handler::call(self, incoming, H::Db::same(tx))
+    }
+}
+
+/// Stands in for a handler whose definition was rejected with a compile error, so that its registration does
+/// not add a second one.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rejected(());
+
+impl Rejected {
+    /// The stand-in.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self(())
     }
 }
 

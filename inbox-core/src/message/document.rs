@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::envelope::{Envelope, Headers};
+use super::envelope::{Envelope, Headers};
 
 impl Envelope {
     /// Everything but the payload as a JSON document of ASCII text, whatever bytes the headers hold.

@@ -1,5 +1,7 @@
-use crate::envelope::Envelope;
-use crate::source::SettleToken;
+//! A message as a source yields it.
+
+use super::settle::SettleToken;
+use crate::message::Envelope;
 
 /// One delivery of a message: its envelope, the token that settles it, and what the broker counts.
 #[derive(Debug)]

@@ -1,13 +1,14 @@
-use std::any::{Any, TypeId, type_name};
-use std::collections::HashMap;
-use std::fmt::{self, Write as _};
+//! Extractors: the parameters of a handler that follow its transaction.
+
+use std::any::type_name;
+use std::fmt::Write as _;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::envelope::{Envelope, Headers};
-use crate::error::ExtractError;
-use crate::identity::MessageId;
-use crate::incoming::Incoming;
+use super::incoming::Incoming;
+use super::outcome::ExtractError;
+use super::state::{Requirements, SharedState};
+use crate::message::{Envelope, Headers, MessageId};
 
 /// A type that a handler can take as a parameter behind the transaction.
 ///
@@ -44,91 +45,6 @@ pub trait FromDelivery: Sized {
     /// [`ExtractError`] is a fault of the configuration: the message is kept and tried again.
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError>;
 }
-
-/// What the handlers' parameters need from the builder.
-#[derive(Debug, Default)]
-pub struct Requirements(Vec<StateRequirement>);
-
-/// One type of state that a handler asks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StateRequirement {
-    id: TypeId,
-    name: &'static str,
-}
-
-impl StateRequirement {
-    /// The type's name.
-    #[must_use]
-    pub const fn type_name(&self) -> &'static str {
-        self.name
-    }
-}
-
-impl Requirements {
-    /// Asks for a value of type `T` in the builder's state.
-    pub fn state<T: Any>(&mut self) {
-        self.0.push(StateRequirement {
-            id: TypeId::of::<T>(),
-            name: type_name::<T>(),
-        });
-    }
-
-    /// The requirements that `state` does not meet.
-    #[must_use]
-    pub fn missing(&self, state: &StateMap) -> Vec<StateRequirement> {
-        self.0
-            .iter()
-            .filter(|needed| !state.0.contains_key(&needed.id))
-            .copied()
-            .collect()
-    }
-}
-
-/// The values given to the builder with `.state(..)`, one per type.
-#[derive(Default)]
-pub struct StateMap(HashMap<TypeId, (&'static str, Box<dyn Any + Send + Sync>)>);
-
-impl StateMap {
-    /// No state.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Adds a value; a second one of the same type replaces the first, and `false` says that it did.
-    pub fn insert<T: SharedState>(&mut self, value: T) -> bool {
-        self.0
-            .insert(TypeId::of::<T>(), (type_name::<T>(), Box::new(value)))
-            .is_none()
-    }
-
-    /// The value of type `T`.
-    #[must_use]
-    pub fn get<T: Any>(&self) -> Option<&T> {
-        self.0
-            .get(&TypeId::of::<T>())
-            .and_then(|(_, value)| value.downcast_ref())
-    }
-}
-
-impl fmt::Debug for StateMap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set()
-            .entries(self.0.values().map(|(name, _)| name))
-            .finish()
-    }
-}
-
-/// What can be shared between handlers as [`State`].
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be shared between handlers",
-    label = "needs `Clone + Send + Sync + 'static`",
-    note = "each message gets a clone, on any thread: add `#[derive(Clone)]` or wrap it in `Arc<..>`, and what changes in a `Mutex`"
-)]
-pub trait SharedState: Clone + Send + Sync + 'static {}
-
-#[diagnostic::do_not_recommend]
-impl<T: Clone + Send + Sync + 'static> SharedState for T {}
 
 /// A value of the application, given to the builder with `.state(..)` and cloned for each message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -255,21 +171,5 @@ mod tests {
             IdempotencyKey::new("a", "bc").step("d"),
             IdempotencyKey::new("ab", "c").step("d")
         );
-    }
-
-    #[test]
-    fn missing_state_is_named() {
-        let mut needs = Requirements::default();
-        needs.state::<u64>();
-        needs.state::<String>();
-        let mut state = StateMap::new();
-        assert!(state.insert(7_u64));
-        assert!(
-            !state.insert(8_u64),
-            "the second value of a type is reported"
-        );
-        let missing = needs.missing(&state);
-        assert_eq!(missing.len(), 1);
-        assert!(missing[0].type_name().contains("String"));
     }
 }

@@ -1,12 +1,15 @@
+//! The parameters of a handler that takes several messages in one call.
+
 use std::ops::{Deref, DerefMut};
 use std::slice;
 use std::vec;
 
-use crate::error::{CallError, DecodeError, ExtractError};
-use crate::extract::{FromDelivery, Requirements, SharedState, State};
-use crate::identity::MessageId;
-use crate::incoming::Incoming;
-use crate::message::Message;
+use super::decode::Message;
+use super::extract::{FromDelivery, State};
+use super::incoming::Incoming;
+use super::outcome::{CallError, DecodeError, ExtractError};
+use super::state::{Requirements, SharedState};
+use crate::message::MessageId;
 
 /// Messages that a handler processes together, in one transaction: each of them new to its consumer and decoded, in
 /// the order in which they came, and at least one.

@@ -1,0 +1,13 @@
+//! The traits that a broker adapter implements.
+
+mod capabilities;
+mod delivery;
+mod publisher;
+mod settle;
+mod source;
+
+pub use capabilities::{Capabilities, Learned, Needs};
+pub use delivery::Delivery;
+pub use publisher::{PublishError, Publisher};
+pub use settle::{Settle, SettleError, SettleToken, Verdict};
+pub use source::{Assignment, Deliveries, Source, SourceError};

@@ -1,0 +1,141 @@
+//! A handler as the runtime calls it.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+
+use super::incoming::Incoming;
+use super::outcome::CallError;
+use super::spec::HandlerSpec;
+use super::state::Requirements;
+use crate::db::{InboxDatabase, sealed::Sealed};
+use crate::tx::Tx;
+
+/// The future of one call of a handler.
+pub type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CallError>> + Send + 'a>>;
+
+/// A handler as the runtime sees it. [`HandlerFn`] is the one that [`macro@crate::inbox_handler`] makes.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an inbox handler",
+    label = "expected `name::handler()`",
+    note = "annotate the function with `#[inbox_handler(consumer = \"...\")]` and register `name::handler()`, not the function itself"
+)]
+pub trait Handler: Send + Sync + 'static {
+    /// The database whose transaction the handler takes.
+    type Db: InboxDatabase;
+
+    /// Everything that the attribute said. Asked once, before the first message.
+    fn spec(&self) -> HandlerSpec;
+
+    /// What the parameters need from the builder. Asked once, before the first message.
+    fn requirements(&self, needs: &mut Requirements);
+
+    /// Decodes, extracts and runs the handler in the open transaction.
+    ///
+    /// A handler of single messages gets exactly one; the slice is there for handlers of batches.
+    fn call<'a>(
+        &'a self,
+        incoming: &'a [Incoming<'_>],
+        tx: &'a mut Tx<Self::Db>,
+    ) -> HandlerFuture<'a>;
+}
+
+/// What `name::handler()` returns: the function, and what its attribute said.
+///
+/// Handlers on one database are of one type.
+///
+/// ```
+/// # #[cfg(feature = "postgres")] {
+/// use inbox_core::{HandlerError, HandlerFn, Tx, inbox_handler};
+/// use sqlx::Postgres;
+///
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(_account: String, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+///     Ok(())
+/// }
+///
+/// #[inbox_handler(consumer = "shipping")]
+/// async fn ship(_account: String, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+///     Ok(())
+/// }
+///
+/// fn handlers() -> [HandlerFn<Postgres>; 2] {
+///     [charge::handler(), ship::handler()]
+/// }
+/// # assert_eq!(handlers().len(), 2);
+/// # }
+/// ```
+#[must_use = "it gets no messages until it is registered: `.register(name::handler())`"]
+pub struct HandlerFn<Db: InboxDatabase> {
+    spec: HandlerSpec,
+    requirements: &'static [fn(&mut Requirements)],
+    call: CallFn<Tx<Db>>,
+}
+
+/// Decodes, extracts and runs a function that takes `&mut T`.
+type CallFn<T> = for<'a> fn(&'a [Incoming<'_>], &'a mut T) -> HandlerFuture<'a>;
+
+#[diagnostic::do_not_recommend]
+impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
+    type Db = Db;
+
+    fn spec(&self) -> HandlerSpec {
+        self.spec
+    }
+
+    fn requirements(&self, needs: &mut Requirements) {
+        for ask in self.requirements {
+            ask(needs);
+        }
+    }
+
+    fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
+        (self.call)(incoming, tx)
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for HandlerFn<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerFn")
+            .field("spec", &self.spec)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The type of a handler's second parameter, behind its `&mut`.
+#[diagnostic::on_unimplemented(
+    message = "the second parameter of an inbox handler must be `&mut Tx<DB>`, found `&mut {Self}`",
+    label = "not an inbox transaction",
+    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an executor of sqlx and dereferences to the connection",
+    note = "statements run through anything else are not rolled back together with the claim"
+)]
+pub trait HandlerTx: Sized + Sealed {
+    /// The database.
+    type Db: InboxDatabase;
+
+    /// The handler that takes this transaction. The generated code asks for the type by it.
+    #[doc(hidden)]
+    fn handler(
+        spec: HandlerSpec,
+        requirements: &'static [fn(&mut Requirements)],
+        call: CallFn<Self>,
+    ) -> HandlerFn<Self::Db>;
+}
+
+impl<Db: InboxDatabase> Sealed for Tx<Db> {}
+
+impl<Db: InboxDatabase> HandlerTx for Tx<Db> {
+    type Db = Db;
+
+    fn handler(
+        spec: HandlerSpec,
+        requirements: &'static [fn(&mut Requirements)],
+        call: CallFn<Self>,
+    ) -> HandlerFn<Db> {
+        HandlerFn {
+            spec,
+            requirements,
+            call,
+        }
+    }
+}

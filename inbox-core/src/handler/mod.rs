@@ -1,0 +1,21 @@
+//! Handlers: their options, their parameters, and how the runtime calls them.
+
+mod batch;
+mod decode;
+mod extract;
+mod function;
+mod incoming;
+mod outcome;
+mod registration;
+mod spec;
+mod state;
+
+pub use batch::{Batch, Batched, FromBatch, Messages, SingleMessage};
+pub use decode::Message;
+pub use extract::{Attempt, FromDelivery, IdempotencyKey, State};
+pub use function::{Handler, HandlerFn, HandlerFuture, HandlerTx};
+pub use incoming::Incoming;
+pub use outcome::{CallError, DecodeError, ExtractError, HandlerOutcome, IntoHandlerError};
+pub use registration::{HandlerOn, Rejected, SameDatabase};
+pub use spec::{BatchLimits, HandlerSpec, RetryDelays};
+pub use state::{Requirements, SharedState, StateMap, StateRequirement};

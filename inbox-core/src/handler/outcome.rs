@@ -1,0 +1,134 @@
+//! How a call of a handler can end.
+
+use std::error::Error;
+use std::fmt;
+
+use crate::error::{BoxError, HandlerError};
+
+/// A payload that could not be decoded.
+#[derive(Debug)]
+pub struct DecodeError(BoxError);
+
+impl DecodeError {
+    /// Wraps the decoder's error.
+    pub fn new(source: impl Into<BoxError>) -> Self {
+        Self(source.into())
+    }
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the payload cannot be decoded: {}", self.0)
+    }
+}
+
+impl Error for DecodeError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.0)
+    }
+}
+
+/// A handler argument that could not be provided: a fault of the configuration, never of the message.
+#[derive(Debug)]
+pub struct ExtractError(BoxError);
+
+impl ExtractError {
+    /// Wraps what went wrong.
+    pub fn new(source: impl Into<BoxError>) -> Self {
+        Self(source.into())
+    }
+}
+
+impl fmt::Display for ExtractError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a handler argument cannot be provided: {}", self.0)
+    }
+}
+
+impl Error for ExtractError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.0)
+    }
+}
+
+/// Why a call of a handler did not succeed, by whose fault it is.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CallError {
+    /// The message's: it becomes a dead letter at once.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// Those of a batch at these positions: each takes the path of a single message, the others are tried without
+    /// them.
+    #[error("some messages of the batch cannot be decoded")]
+    DecodeSome(Vec<usize>),
+    /// The configuration's: the message is kept and tried again, never dead-lettered for it.
+    #[error(transparent)]
+    Extract(#[from] ExtractError),
+    /// The handler's: counted, retried, and at `max_attempts` a dead letter.
+    #[error(transparent)]
+    Handler(HandlerError),
+}
+
+/// What a handler may fail with: everything that converts into [`BoxError`].
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be a handler error",
+    label = "not a handler error",
+    note = "write `-> Result<(), HandlerError>`, or implement `std::error::Error` for `{Self}`, which must be `Send + Sync + 'static`",
+    note = "a boxed error is `Box<dyn Error + Send + Sync>`"
+)]
+pub trait IntoHandlerError: Into<BoxError> {}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<BoxError>> IntoHandlerError for E {}
+
+/// What an inbox handler may return: `Result<(), E>` for any error that converts into [`BoxError`].
+#[diagnostic::on_unimplemented(
+    message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
+    label = "not a handler result",
+    note = "write `-> Result<(), HandlerError>`; `E` can be any type that implements `std::error::Error + Send + Sync + 'static`",
+    note = "nobody receives a value from a handler: store it through `tx` and return `Ok(())`"
+)]
+pub trait HandlerOutcome {
+    /// Turns the returned value into the runtime's form.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Handler`] for an `Err`.
+    fn into_outcome(self) -> Result<(), CallError>;
+}
+
+impl<E: IntoHandlerError> HandlerOutcome for Result<(), E> {
+    fn into_outcome(self) -> Result<(), CallError> {
+        self.map_err(|error| CallError::Handler(HandlerError::from(Into::<BoxError>::into(error))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("wrapped")]
+    struct Wrapper(#[source] HandlerError);
+
+    #[test]
+    fn a_rejection_is_found_through_wrappers() {
+        let returned: Result<(), Wrapper> = Err(Wrapper(HandlerError::reject("no")));
+        let Err(CallError::Handler(error)) = returned.into_outcome() else {
+            panic!("not a handler error")
+        };
+        assert!(error.is_rejected());
+        assert_eq!(error.to_string(), "wrapped");
+    }
+
+    #[test]
+    fn a_plain_error_has_no_wishes() {
+        let returned: Result<(), std::fmt::Error> = Err(std::fmt::Error);
+        let Err(CallError::Handler(error)) = returned.into_outcome() else {
+            panic!("not a handler error")
+        };
+        assert!(!error.is_rejected());
+        assert_eq!(error.delay(), None);
+    }
+}

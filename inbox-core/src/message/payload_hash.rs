@@ -1,0 +1,48 @@
+//! The hash that tells a duplicate from a different message with the same id.
+
+use sha2::{Digest as _, Sha256};
+
+/// The SHA-256 of a payload behind one byte that names the algorithm, so that another one can follow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PayloadHash([u8; 33]);
+
+impl PayloadHash {
+    const SHA_256: u8 = 1;
+
+    /// The hash of a payload.
+    #[must_use]
+    pub fn of(payload: &[u8]) -> Self {
+        let mut bytes = [Self::SHA_256; 33];
+        let (_, digest) = bytes.split_at_mut(1);
+        digest.copy_from_slice(&Sha256::digest(payload));
+        Self(bytes)
+    }
+
+    /// Algorithm and digest, as stored.
+    #[must_use]
+    pub const fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Whether the stored hash is of the same algorithm and says that the payload was another one.
+    #[must_use]
+    pub fn contradicts(&self, stored: Option<&[u8]>) -> bool {
+        stored.is_some_and(|stored| stored.first() == self.0.first() && stored != self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_of_another_algorithm_contradict_nothing() {
+        let hash = PayloadHash::of(b"a");
+        assert!(!hash.contradicts(None));
+        assert!(!hash.contradicts(Some(hash.as_bytes())));
+        assert!(hash.contradicts(Some(PayloadHash::of(b"b").as_bytes())));
+        let mut newer = PayloadHash::of(b"b").as_bytes().to_vec();
+        newer[0] = 2;
+        assert!(!hash.contradicts(Some(&newer)));
+    }
+}

@@ -1,0 +1,108 @@
+//! The places in a message that can hold its id or its ordering key.
+
+/// Where the identity of a message comes from. It must be set by the producer and be the same each time the
+/// message is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum IdFrom {
+    /// The message id as the source finds it.
+    #[default]
+    MessageId,
+    /// The value of a header.
+    Header(&'static str),
+    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
+    Payload(&'static str),
+    /// `source` and `id` of a CloudEvent, which are unique together (CloudEvents 1.0.2, section `id`).
+    CloudEvents,
+}
+
+/// What orders messages among each other. Messages with the same value go to one worker, one after another.
+///
+/// A message without the value, or whose value is no text and no integer, is ordered with no other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OrderBy {
+    /// [`Envelope::key`](crate::Envelope::key): what the broker itself calls the key, the group or the routing key.
+    Key,
+    /// The value of a header.
+    Header(&'static str),
+    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
+    Payload(&'static str),
+}
+
+/// Where a source looks for the id of a message, in its order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IdSource {
+    /// The broker's own property for it, set by the producer (AMQP `message-id`).
+    Property,
+    /// The CloudEvents attribute `id`, in binary or structured mode.
+    CloudEvents,
+    /// A header set by the producer.
+    Header(String),
+}
+
+/// Why a header or property of this name cannot identify a message, if it cannot: brokers and proxies set it
+/// anew for each delivery, attempt or copy.
+#[must_use]
+pub fn broker_side_identifier(name: &str) -> Option<&'static str> {
+    const PER_DELIVERY: &str =
+        "the broker sets it anew on every delivery, so no duplicate would be found";
+    const PER_COPY: &str =
+        "it names one stored copy, and the same message sent again gets another one";
+    const PER_ATTEMPT: &str = "it is made anew for each request or attempt";
+    const NOT_UNIQUE: &str = "it is not unique to a message";
+    let plain: String = name
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .map(|c| c.to_ascii_lowercase())
+        .collect();
+    match plain.as_str() {
+        "deliverytag"
+        | "redelivered"
+        | "consumertag"
+        | "xdeliverycount"
+        | "deliverycount"
+        | "xdeath"
+        | "xacquiredcount"
+        | "receipthandle"
+        | "approximatereceivecount"
+        | "numdelivered"
+        | "deliveryattempt"
+        | "deliverynumber"
+        | "natsnumdelivered" => Some(PER_DELIVERY),
+        "offset" | "partition" | "sequence" | "xstreamoffset" | "streamsequence"
+        | "natssequence" | "natslastsequence" | "sqsmessageid" | "entryid" => Some(PER_COPY),
+        "traceparent" | "tracestate" | "xrequestid" | "requestid" | "xamzntraceid"
+        | "signature" | "webhooksignature" | "stripesignature" => Some(PER_ATTEMPT),
+        "timestamp" | "receivedat" | "webhooktimestamp" | "md5ofbody" | "exchange"
+        | "routingkey" | "correlationid" => Some(NOT_UNIQUE),
+        name if name.starts_with("xfirstdeath") || name.starts_with("xlastdeath") => {
+            Some(PER_DELIVERY)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_side_names_are_known_in_any_spelling() {
+        for name in [
+            "delivery_tag",
+            "x-delivery-count",
+            "x-death",
+            "Redelivered",
+            "offset",
+            "X-Request-Id",
+            "traceparent",
+        ] {
+            assert!(broker_side_identifier(name).is_some(), "{name}");
+        }
+        for name in ["x-event-id", "message-id", "webhook-id", "Nats-Msg-Id"] {
+            assert!(broker_side_identifier(name).is_none(), "{name}");
+        }
+    }
+}
