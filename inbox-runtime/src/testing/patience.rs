@@ -1,3 +1,5 @@
+//! A time limit for tests that does not count the time in which the machine stood still.
+
 use std::pin::pin;
 use std::time::Duration;
 

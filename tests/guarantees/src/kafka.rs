@@ -1,5 +1,6 @@
 //! Topics on a real Kafka, seen from outside the inbox.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::Publisher as _;
@@ -24,7 +25,11 @@ pub struct TestTopic {
     /// Where its brokers are.
     pub brokers: String,
     partitions: i32,
-    publisher: KafkaPublisher,
+    /// The adapter's publisher.
+    pub publisher: KafkaPublisher,
+    // Kept, because making and closing a client takes a tenth of a second and several threads.
+    producer: OnceLock<FutureProducer>,
+    observer: OnceLock<Arc<BaseConsumer>>,
 }
 
 impl TestTopic {
@@ -95,7 +100,7 @@ impl TestTopic {
         for one in made {
             one.expect("no partitions");
         }
-        Self { partitions, ..self }
+        Self::attach(&self.brokers, self.name, partitions)
     }
 
     /// Sets the group back to the beginning of each partition, as a person does while nobody consumes.
@@ -140,7 +145,9 @@ impl TestTopic {
     #[must_use]
     pub fn attach(brokers: &str, name: String, partitions: i32) -> Self {
         Self {
-            publisher: Kafka::new(brokers).publisher(),
+            publisher: Kafka::new(brokers).publisher().set("linger.ms", "0"),
+            producer: OnceLock::new(),
+            observer: OnceLock::new(),
             brokers: brokers.to_owned(),
             name,
             partitions,
@@ -171,8 +178,10 @@ impl TestTopic {
     ///
     /// When it is not published.
     pub async fn publish_to(&self, partition: i32, message: &Envelope, payload: Option<&[u8]>) {
-        let producer: FutureProducer = config(&self.brokers).create().expect("no producer");
-        self.send(&producer, partition, message, payload).await;
+        let producer = self
+            .producer
+            .get_or_init(|| config(&self.brokers).create().expect("no producer"));
+        self.send(producer, partition, message, payload).await;
     }
 
     /// Publishes messages to one partition in a transaction, and commits or aborts that.
@@ -231,19 +240,25 @@ impl TestTopic {
         producer.send(record, LIMIT).await.expect("not published");
     }
 
+    /// A client that looks at the group without joining it.
+    fn observer(&self) -> Arc<BaseConsumer> {
+        let create = || {
+            config(&self.brokers)
+                .set("group.id", &self.name)
+                .create()
+                .expect("no consumer")
+        };
+        Arc::clone(self.observer.get_or_init(|| Arc::new(create())))
+    }
+
     /// The committed offset of each partition; 0 where there is none.
     ///
     /// # Panics
     ///
     /// When the brokers do not answer.
     pub async fn committed(&self) -> Vec<i64> {
-        let (brokers, name, partitions) =
-            (self.brokers.clone(), self.name.clone(), self.partitions);
+        let (consumer, name, partitions) = (self.observer(), self.name.clone(), self.partitions);
         let asking = move || {
-            let consumer: BaseConsumer = config(&brokers)
-                .set("group.id", &name)
-                .create()
-                .expect("no consumer");
             let mut places = TopicPartitionList::new();
             places.add_partition_range(&name, 0, partitions - 1);
             let places = consumer
@@ -302,9 +317,8 @@ impl TestTopic {
     ///
     /// When the brokers do not answer.
     pub async fn members(&self) -> Option<usize> {
-        let (brokers, name) = (self.brokers.clone(), self.name.clone());
+        let (consumer, name) = (self.observer(), self.name.clone());
         let asking = move || {
-            let consumer: BaseConsumer = config(&brokers).create().expect("no consumer");
             // Refused for a moment after a start of the broker.
             let groups = consumer.fetch_group_list(Some(&name), LIMIT).ok()?;
             let group = groups.groups().iter().find(|group| group.name() == name)?;

@@ -1,3 +1,5 @@
+//! The SQLite file in which a case's handlers bill, and the checks on it.
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use inbox_core::BoxError;
 
+use super::handlers::{Probe, inbox};
 use super::ledger;
 use super::rig::Rig;
-use super::scene::{Scene, inbox};
 use crate::testing::{Patience, Step};
 
 /// Says to a test program that it is such a process, and what it consumes.
@@ -113,14 +113,10 @@ pub(super) fn consume<R: Rig>() -> Result<(), BoxError> {
         .as_u64()
         .and_then(|step| usize::try_from(step).ok());
     let step = step.and_then(|step| Step::ALL.get(step).copied());
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
+    new_runtime()?.block_on(async {
         let rig = R::attach(&text("address")).await?;
         let pool = ledger::open(text("ledger").as_ref()).await?;
-        let inbox = inbox(&pool, rig.source(), &Scene::new()).on_step(move |at, id| {
+        let inbox = inbox(&pool, rig.source(), &Probe::new()).on_step(move |at, id| {
             if Some(at) == step && id == "m-1" {
                 let mut output = std::io::stdout().lock();
                 let _ = output.write_all(format!("{REACHED}\n").as_bytes());
@@ -134,4 +130,11 @@ pub(super) fn consume<R: Rig>() -> Result<(), BoxError> {
         inbox.build().await?.run_until(std::future::pending()).await;
         Ok(())
     })
+}
+
+pub(super) fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
 }

@@ -1,12 +1,14 @@
+//! What an adapter's tests provide to the suite: a queue, and control over its broker.
+
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{BoxError, Envelope, Source};
+use inbox_core::{BoxError, Capabilities, Envelope, Source};
 
 /// A new, empty queue (topic, stream) on a broker, and what a test can do to both.
 ///
 /// The suite makes one for each case. What the broker, or the rig, cannot do is declared in [`lacks`](Self::lacks); the
-/// cases that need it are then reported as not applying, with that reason.
+/// cases that need it are then reported as not applying, with that reason. An error of any method fails the case.
 #[async_trait]
 pub trait Rig: Sized + Send + Sync + 'static {
     /// The adapter's source.
@@ -19,11 +21,14 @@ pub trait Rig: Sized + Send + Sync + 'static {
     fn lacks(ability: Ability) -> Option<&'static str>;
 
     /// Makes an empty queue, one that nobody else uses.
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn fresh(setup: Setup) -> Result<Self, BoxError>;
+
+    /// The capabilities of a source with this setup, which decide whether a case applies. Override it where
+    /// [`fresh`](Self::fresh) is expensive.
+    #[allow(clippy::must_use_candidate)] // A future has to be used anyway.
+    async fn capabilities(setup: Setup) -> Result<Capabilities, BoxError> {
+        Ok(Self::fresh(setup).await?.source().capabilities())
+    }
 
     /// The queue as a source. Several may consume it at a time, as several instances of one application do.
     fn source(&self) -> Self::Source;
@@ -31,56 +36,32 @@ pub trait Rig: Sized + Send + Sync + 'static {
     /// Publishes messages in their order, and returns when the broker has them.
     ///
     /// An [`Envelope::id`] goes where the source looks for ids first. One that the broker cannot carry is an error.
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError>;
 
     /// How many messages the queue holds that were not settled, delivered or not. The suite asks when it has dropped its
     /// assignments, and asks again for a while when the answer is not what it waits for. [`Ability::Count`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn left(&self) -> Result<u64, BoxError> {
         undeclared(Ability::Count)
     }
 
     /// Breaks the connections of the sources, from outside: the server closes them, or a proxy does. Sources can connect
     /// again. [`Ability::Cut`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn cut(&self) -> Result<(), BoxError> {
         undeclared(Ability::Cut)
     }
 
     /// Stops a broker of [`Setup::OwnBroker`] in an orderly way. [`Ability::Restart`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn stop(&self) -> Result<(), BoxError> {
         undeclared(Ability::Restart)
     }
 
     /// Kills a broker of [`Setup::OwnBroker`]; what it confirmed is on its disk. [`Ability::Crash`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn crash(&self) -> Result<(), BoxError> {
         undeclared(Ability::Crash)
     }
 
     /// Starts the broker again, at the same address and with the same data, and returns when it answers. What the rig
     /// itself needs of the broker works again. [`Ability::Restart`], [`Ability::Crash`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     async fn start(&self) -> Result<(), BoxError> {
         undeclared(Ability::Restart)
     }
@@ -91,10 +72,6 @@ pub trait Rig: Sized + Send + Sync + 'static {
     }
 
     /// The queue at `address`, in another process. [`Ability::Processes`]
-    ///
-    /// # Errors
-    ///
-    /// Any, which fails the case.
     #[allow(clippy::must_use_candidate)] // A future has to be used anyway.
     async fn attach(address: &str) -> Result<Self, BoxError> {
         let _ = address;
@@ -138,7 +115,7 @@ pub enum Setup {
     /// One that only this case uses, because it stops or kills it.
     OwnBroker,
     /// One that takes deliveries away as early as it can be told to, from whoever neither settles nor extends them. What
-    /// [`Capabilities::lease`](inbox_core::Capabilities::lease) or
-    /// [`settle_window`](inbox_core::Capabilities::settle_window) of the source says is what it does.
+    /// [`Capabilities::lease`] or
+    /// [`settle_window`](Capabilities::settle_window) of the source says is what it does.
     ShortWindow,
 }

@@ -58,7 +58,7 @@ impl Scene {
 }
 
 /// Longer than any delay here, so that nothing is parked.
-const HOLD: Duration = Duration::from_secs(5 * 60);
+const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 on_each_database! {
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "3m")]
@@ -74,7 +74,8 @@ on_each_database! {
             scene.0.1.acquire().await.map_err(|_| "closed")?.forget();
         }
         if id.as_str().starts_with("tedious") {
-            tokio::time::sleep(Duration::from_secs(15)).await;
+            // The poll interval is six seconds, and checked twice a second.
+            tokio::time::sleep(Duration::from_secs(9)).await;
         }
         bill!(Db, order, id, tx);
         Ok(())
@@ -85,7 +86,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .state(scene.clone())
-            .longest_delay_in_memory(HOLD);
+            .longest_delay_in_memory(NEVER_PARKED);
         (inbox, record)
     }
 

@@ -34,14 +34,14 @@ struct Scene(Arc<SceneState>);
 struct SceneState {
     entries: Mutex<HashMap<String, Vec<Instant>>>,
     /// `slow-..` messages pass one at a time, as often as the test says.
-    gate: Semaphore,
+    permits: Semaphore,
 }
 
 impl Scene {
     fn new() -> Self {
         Self(Arc::new(SceneState {
             entries: Mutex::default(),
-            gate: Semaphore::new(0),
+            permits: Semaphore::new(0),
         }))
     }
 
@@ -58,7 +58,7 @@ impl Scene {
 
     /// Lets `n` slow messages pass.
     fn pass(&self, n: usize) {
-        self.0.gate.add_permits(n);
+        self.0.permits.add_permits(n);
     }
 }
 
@@ -82,7 +82,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.0.gate.acquire().await.map_err(|_| "closed")?.forget();
+                scene.0.permits.acquire().await.map_err(|_| "closed")?.forget();
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -502,7 +502,7 @@ fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
 }
 
 /// Waits until the monitor tells why the source is down, in these words.
-async fn until_told(monitor: &Monitor, words: &[&str]) {
+async fn until_reported(monitor: &Monitor, words: &[&str]) {
     let mut told = String::new();
     for _ in 0..3000 {
         if let Condition::Down { error, .. } = &monitor.health().sources[0].1 {
@@ -637,7 +637,7 @@ async fn what_is_missing_is_told_by_the_monitor_until_it_is_there() {
         let monitor = inbox.monitor();
         let running = Running::start(inbox);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
-        until_told(&monitor, &words).await;
+        until_reported(&monitor, &words).await;
         running.stop().await;
         let told = format!("{:?}", monitor.health());
         assert!(!told.contains("wrong-one"), "{told}");
@@ -651,7 +651,7 @@ async fn what_is_missing_is_told_by_the_monitor_until_it_is_there() {
         .unwrap();
     let monitor = inbox.monitor();
     let running = Running::start(inbox);
-    until_told(
+    until_reported(
         &monitor,
         &["no consumer `billing`", &stream.name, ".declare("],
     )
@@ -659,7 +659,7 @@ async fn what_is_missing_is_told_by_the_monitor_until_it_is_there() {
     stream.publish(order("m-1")).await;
     // Found to be unsafe when it comes, and not only at the start.
     stream.make_consumer(json!({ "max_deliver": 2 })).await;
-    until_told(&monitor, &["`max_deliver`", "2 times"]).await;
+    until_reported(&monitor, &["`max_deliver`", "2 times"]).await;
     assert_eq!(sandbox.ledger_total().await, 0);
     stream.delete_consumer().await;
     stream.make_consumer(json!({})).await;
@@ -766,7 +766,7 @@ async fn a_consumer_that_is_deleted_is_missed_at_once() {
     stream.publish(order("m-1")).await;
     stream.until_all_acked().await;
     stream.delete_consumer().await;
-    until_told(&monitor, &["no consumer `billing`"]).await;
+    until_reported(&monitor, &["no consumer `billing`"]).await;
     // It begins with the first message again, which is a duplicate.
     stream.make_consumer(json!({})).await;
     stream.publish(order("m-2")).await;
@@ -794,7 +794,7 @@ async fn settings_that_are_changed_under_work_are_noticed() {
     stream.until_all_acked().await;
     let limited = json!({ "max_deliver": 2, "ack_wait": nanoseconds(SECOND) });
     stream.make_consumer(limited).await;
-    until_told(&monitor, &["`max_deliver`", "2 times"]).await;
+    until_reported(&monitor, &["`max_deliver`", "2 times"]).await;
     // The second delivery would have been the last one.
     stream.publish(order("fails-thrice-1")).await;
     stream.make_consumer(ack_wait(SECOND)).await;
@@ -845,7 +845,7 @@ async fn a_permission_that_is_missing_is_told() {
         .unwrap();
     let monitor = inbox.monitor();
     let running = Running::start(inbox);
-    until_told(
+    until_reported(
         &monitor,
         &["silent for 15s", "Permissions Violation", "MSG.NEXT"],
     )
@@ -948,7 +948,7 @@ async fn after_a_crash_of_the_broker_the_inbox_goes_on_by_itself() {
             sandbox.ledger_total().await >= done
         })
         .await;
-        until_told(&monitor, &["cannot be connected to"]).await;
+        until_reported(&monitor, &["cannot be connected to"]).await;
         let before = record.opened();
         tokio::task::block_in_place(|| server.again());
 
@@ -985,7 +985,7 @@ async fn a_server_that_hangs_is_noticed() {
     stream.publish(order("m-1")).await;
     stream.until_all_acked().await;
     tokio::task::block_in_place(|| server.pause());
-    until_told(&monitor, &["silent for 15s"]).await;
+    until_reported(&monitor, &["silent for 15s"]).await;
     tokio::task::block_in_place(|| server.resume());
     stream.publish(order("m-2")).await;
     stream.until_all_acked().await;

@@ -21,7 +21,7 @@ use inbox_runtime::{
 };
 use lapin::types::AMQPValue;
 use sqlx::pool::PoolOptions;
-use tokio::sync::Semaphore;
+use tokio::sync::{Barrier, Semaphore};
 
 /// What the handler saw and how it is to behave, by the message's id.
 #[derive(Clone)]
@@ -30,14 +30,14 @@ struct Scene(Arc<SceneState>);
 struct SceneState {
     entries: Mutex<HashMap<String, Vec<Instant>>>,
     /// `slow-..` messages pass one at a time, as often as the test says.
-    gate: Semaphore,
+    permits: Semaphore,
 }
 
 impl Scene {
     fn new() -> Self {
         Self(Arc::new(SceneState {
             entries: Mutex::default(),
-            gate: Semaphore::new(0),
+            permits: Semaphore::new(0),
         }))
     }
 
@@ -59,12 +59,12 @@ impl Scene {
 
     /// Lets `n` slow messages pass.
     fn pass(&self, n: usize) {
-        self.0.gate.add_permits(n);
+        self.0.permits.add_permits(n);
     }
 }
 
 /// Longer than any delay here, so that nothing is parked.
-const HOLD: Duration = Duration::from_secs(5 * 60);
+const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 on_each_database! {
     // A broker can take half a minute to stop, and slow messages outlive that.
@@ -80,7 +80,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.0.gate.acquire().await.map_err(|_| "closed")?.forget();
+                scene.0.permits.acquire().await.map_err(|_| "closed")?.forget();
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -149,7 +149,7 @@ on_each_database! {
             queue.publish(order(&format!("later-{n}"))).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).longest_delay_in_memory(HOLD).build().await.unwrap());
+        let running = Running::start(inbox.concurrency(1).prefetch(4).longest_delay_in_memory(NEVER_PARKED).build().await.unwrap());
         eventually("all have failed", || async {
             let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
             Db::number(&sandbox.pool, failed).await == 4
@@ -183,7 +183,7 @@ on_each_database! {
             let inbox = inbox
                 .concurrency(1)
                 .prefetch(4)
-                .longest_delay_in_memory(HOLD)
+                .longest_delay_in_memory(NEVER_PARKED)
                 .retry(RetryPolicy::default().first_delay(first));
             let running = Running::start(inbox.build().await.unwrap());
             eventually("all is acked", || async { record.acks().len() == 21 }).await;
@@ -421,12 +421,10 @@ on_each_database! {
         assert!(refused.to_string().contains("prefetch(0)"), "{refused}");
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
-        let server = OwnServer::start("rabbitmq");
-        let url = server.url("AMQP_URL");
+    /// Meets the test at `restart` before and after the broker's stop, and before and after its start.
+    pub(super) async fn across_a_restart(url: &str, restart: &Barrier) {
         let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::on(&url, QueueKind::Quorum, &[]).await;
+        let queue = TestQueue::on(url, QueueKind::Quorum, &[]).await;
         let scene = Scene::new();
         let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
         let (builder, record) = recorded(builder, &scene, queue.source());
@@ -450,7 +448,8 @@ on_each_database! {
                 >= at_once
         })
         .await;
-        tokio::task::block_in_place(|| server.stop());
+        restart.wait().await;
+        restart.wait().await;
         scene.pass(2);
         // What was not begun by then is left to the redelivery.
         let done = 1 + i64::try_from(at_once).unwrap();
@@ -466,7 +465,8 @@ on_each_database! {
             (1..=20).contains(&tries),
             "{tries} tries in 5 s are no back-off"
         );
-        tokio::task::block_in_place(|| server.again());
+        restart.wait().await;
+        restart.wait().await;
 
         eventually("the source is open again", || async {
             record.opened().1 == 2
@@ -486,6 +486,27 @@ on_each_database! {
         }
         assert_eq!(scene.entries("slow-2").len(), 1);
     }
+}
+
+/// One broker for all three databases: starting it is what costs.
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
+    let server = OwnServer::start("rabbitmq");
+    let url = server.url("AMQP_URL");
+    let restart = Barrier::new(4);
+    let restarting = async {
+        for command in [OwnServer::stop, OwnServer::again] {
+            restart.wait().await;
+            tokio::task::block_in_place(|| command(&server));
+            restart.wait().await;
+        }
+    };
+    tokio::join!(
+        restarting,
+        Box::pin(postgres::across_a_restart(&url, &restart)),
+        Box::pin(mysql::across_a_restart(&url, &restart)),
+        Box::pin(sqlite::across_a_restart(&url, &restart))
+    );
 }
 
 fn recorded<Db: InboxDatabase>(

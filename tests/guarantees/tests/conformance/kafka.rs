@@ -3,30 +3,18 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use inbox_core::Publisher as _;
-use inbox_guarantees::environment;
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::servers::OwnServer;
-use inbox_runtime::brokers::{Kafka, KafkaSource};
+use inbox_runtime::brokers::KafkaSource;
 use inbox_runtime::testing::conformance::{Ability, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
 
-/// How many messages are on their way to the brokers at a time; the client keeps their order.
-const AT_ONCE: usize = 64;
+use super::shared::Server;
 
 pub(crate) struct Topic {
     topic: TestTopic,
     partitions: i32,
-    server: Option<OwnServer>,
-}
-
-impl Topic {
-    fn command(&self, command: impl FnOnce(&OwnServer)) -> Result<(), BoxError> {
-        let server = self.server.as_ref().ok_or("others use this server")?;
-        tokio::task::block_in_place(|| command(server));
-        Ok(())
-    }
+    server: Server,
 }
 
 #[async_trait]
@@ -49,16 +37,10 @@ impl Rig for Topic {
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
-        let server = tokio::task::block_in_place(|| match setup {
-            Setup::OwnBroker => Some(OwnServer::start("kafka")),
-            _ => None,
-        });
+        let server = Server::new("kafka", setup);
         // In their order but where the load is to be shared.
         let partitions = if setup == Setup::SharedLoad { 4 } else { 1 };
-        let brokers = match &server {
-            Some(server) => server.url("KAFKA_BROKERS"),
-            None => environment("KAFKA_BROKERS"),
-        };
+        let brokers = server.url("KAFKA_BROKERS");
         Ok(Self {
             topic: TestTopic::on(&brokers, partitions, &[]).await,
             partitions,
@@ -71,15 +53,10 @@ impl Rig for Topic {
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
-        let publisher = Kafka::new(&self.topic.brokers).publisher();
-        let publishing = messages
-            .iter()
-            .map(|message| publisher.publish(&self.topic.name, message));
-        let publishing: Vec<_> = publishing.collect();
-        let at_once = if messages.len() > AT_ONCE { AT_ONCE } else { 1 };
-        let published = stream::iter(publishing).buffered(at_once);
-        published.try_collect::<()>().await?;
-        Ok(())
+        let TestTopic {
+            publisher, name, ..
+        } = &self.topic;
+        self.server.publish(publisher, name, messages).await
     }
 
     async fn left(&self) -> Result<u64, BoxError> {
@@ -89,15 +66,15 @@ impl Rig for Topic {
     }
 
     async fn stop(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::stop)
+        self.server.command(OwnServer::stop)
     }
 
     async fn crash(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::crash)
+        self.server.command(OwnServer::crash)
     }
 
     async fn start(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::again)
+        self.server.command(OwnServer::again)
     }
 
     fn address(&self) -> String {
@@ -114,7 +91,7 @@ impl Rig for Topic {
         Ok(Self {
             topic: TestTopic::attach(brokers, name.to_owned(), partitions),
             partitions,
-            server: None,
+            server: Server(None),
         })
     }
 }

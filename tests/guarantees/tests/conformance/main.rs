@@ -5,6 +5,7 @@ mod kafka;
 mod memory;
 mod nats;
 mod rabbitmq;
+mod shared;
 mod wrong;
 
 #[test]

@@ -6,24 +6,19 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use inbox_core::Publisher as _;
-use inbox_guarantees::environment;
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{From, Listener, Tap};
-use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamPublisher, JetStreamSource, Nats};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
 use inbox_runtime::testing::conformance::{self, Ability, Case, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
 use serde_json::json;
 use tokio::sync::RwLock;
 
-/// How many messages are on their way to the server at a time.
-const AT_ONCE: usize = 64;
+use super::shared::Server;
 
-/// How long the server waits for an ack, and where it takes deliveries away early.
-const ACK_WAIT: Duration = Duration::from_secs(20);
+/// What an assignment leaves unsettled comes again after this time. A machine may stand still for half of it.
+const ACK_WAIT: Duration = Duration::from_secs(6);
 const SHORT: Duration = Duration::from_secs(2);
 
 pub(crate) struct JetStream<const EXTENDED: bool> {
@@ -32,7 +27,7 @@ pub(crate) struct JetStream<const EXTENDED: bool> {
     url: String,
     name: String,
     ack_wait: Duration,
-    server: Option<OwnServer>,
+    server: Server,
     /// What the sources connect through, to be cut.
     tap: Tap,
     published: Mutex<HashSet<String>>,
@@ -46,12 +41,7 @@ impl Listener for Deaf {
 }
 
 impl<const EXTENDED: bool> JetStream<EXTENDED> {
-    async fn on(
-        stream: TestStream,
-        url: String,
-        ack_wait: Duration,
-        server: Option<OwnServer>,
-    ) -> Self {
+    async fn on(stream: TestStream, url: String, ack_wait: Duration, server: Server) -> Self {
         Self {
             name: stream.name.clone(),
             tap: Tap::to(stream.server(), || Deaf).await,
@@ -89,31 +79,6 @@ impl<const EXTENDED: bool> JetStream<EXTENDED> {
         let (user, _) = self.url.rsplit_once('@').unwrap_or_default();
         Nats::new(format!("{user}@{address}"))
     }
-
-    async fn publish_one(
-        &self,
-        publisher: &JetStreamPublisher,
-        message: &Envelope,
-    ) -> Result<(), BoxError> {
-        let mut patience = Patience::new(Self::PATIENCE);
-        let subject = format!("{}.placed", self.name);
-        loop {
-            match publisher.publish(&subject, message).await {
-                // A server that has just started listens before it has found its streams.
-                Err(error) if self.server.is_some() && patience.is_left() => {
-                    tracing::info!(%error, "publishing again");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-                published => return Ok(published?),
-            }
-        }
-    }
-
-    fn command(&self, command: impl FnOnce(&OwnServer)) -> Result<(), BoxError> {
-        let server = self.server.as_ref().ok_or("others use this server")?;
-        tokio::task::block_in_place(|| command(server));
-        Ok(())
-    }
 }
 
 #[async_trait]
@@ -125,14 +90,8 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
-        let server = tokio::task::block_in_place(|| match setup {
-            Setup::OwnBroker => Some(OwnServer::start("nats")),
-            _ => None,
-        });
-        let url = match &server {
-            Some(server) => server.url("NATS_URL"),
-            None => environment("NATS_URL"),
-        };
+        let server = Server::new("nats", setup);
+        let url = server.url("NATS_URL");
         let ack_wait = match setup {
             Setup::ShortWindow => SHORT,
             _ => ACK_WAIT,
@@ -155,21 +114,13 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
-        let publisher = Nats::new(&self.url).publisher();
-        let publisher = match &self.server {
-            Some(_) => publisher.confirm_limit(Duration::from_secs(3)),
-            None => publisher,
-        };
-        let messages = self.as_stored(messages);
-        let publishing = messages
-            .iter()
-            .map(|message| self.publish_one(&publisher, message));
-        let publishing: Vec<_> = publishing.collect();
-        // In their order as far as one at a time goes.
-        let at_once = if messages.len() > AT_ONCE { AT_ONCE } else { 1 };
-        let published = stream::iter(publishing).buffered(at_once);
-        published.try_collect::<()>().await?;
-        Ok(())
+        let publisher = Nats::new(&self.url)
+            .publisher()
+            .confirm_limit(self.server.confirm_timeout());
+        let subject = format!("{}.placed", self.name);
+        self.server
+            .publish(&publisher, &subject, &self.as_stored(messages))
+            .await
     }
 
     async fn left(&self) -> Result<u64, BoxError> {
@@ -182,18 +133,18 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     }
 
     async fn stop(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::stop)
+        self.server.command(OwnServer::stop)
     }
 
     async fn crash(&self) -> Result<(), BoxError> {
         // The server writes acks to its disk a little after it confirmed them; what a crash makes it forget comes again
         // when its time is over, which may be after the case has ended.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        self.command(OwnServer::crash)
+        self.server.command(OwnServer::crash)
     }
 
     async fn start(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::again)?;
+        self.server.command(OwnServer::again)?;
         *self.stream.write().await = TestStream::attach(&self.url, self.name.clone()).await;
         Ok(())
     }
@@ -205,7 +156,7 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     async fn attach(address: &str) -> Result<Self, BoxError> {
         let (url, name) = address.split_once(' ').ok_or("no address")?;
         let stream = TestStream::attach(url, name.to_owned()).await;
-        Ok(Self::on(stream, url.to_owned(), ACK_WAIT, None).await)
+        Ok(Self::on(stream, url.to_owned(), ACK_WAIT, Server(None)).await)
     }
 }
 

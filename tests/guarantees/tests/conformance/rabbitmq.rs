@@ -3,22 +3,17 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use inbox_core::Publisher as _;
-use inbox_guarantees::environment;
 use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::servers::OwnServer;
-use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
 use inbox_runtime::testing::conformance::{Ability, Rig, Setup, suite};
-use inbox_runtime::{BoxError, Envelope};
+use inbox_runtime::{BoxError, Capabilities, Envelope, Source as _};
 use tokio::sync::RwLock;
 
-/// The server looks once a minute which deliveries are too old.
-const WINDOW: (&str, Duration) = ("consumer_timeout = 5000", Duration::from_secs(5));
+use super::shared::Server;
 
-/// How many messages are on their way to the server at a time.
-const AT_ONCE: usize = 64;
+/// The short window, as the server and the source are told it.
+const WINDOW: (&str, Duration) = ("consumer_timeout = 5000", Duration::from_secs(5));
 
 pub(crate) struct Rabbit<const QUORUM: bool> {
     /// Replaced by one over a new connection after a restart.
@@ -26,7 +21,7 @@ pub(crate) struct Rabbit<const QUORUM: bool> {
     broker: RabbitMq,
     url: String,
     name: String,
-    server: Option<OwnServer>,
+    server: Server,
     window: Option<Duration>,
 }
 
@@ -37,7 +32,7 @@ impl<const QUORUM: bool> Rabbit<QUORUM> {
         QueueKind::Classic
     };
 
-    fn on(queue: TestQueue, url: String, server: Option<OwnServer>) -> Self {
+    fn on(queue: TestQueue, url: String, server: Server) -> Self {
         let name = queue.name.clone();
         Self {
             broker: RabbitMq::new(&url).connection_name(&name),
@@ -48,43 +43,18 @@ impl<const QUORUM: bool> Rabbit<QUORUM> {
             window: None,
         }
     }
-
-    async fn publish_one(
-        &self,
-        publisher: &RabbitMqPublisher,
-        message: &Envelope,
-    ) -> Result<(), BoxError> {
-        let mut patience = Patience::new(Self::PATIENCE);
-        loop {
-            match publisher.publish(&self.name, message).await {
-                // A server that has just started listens before it has found its classic queues, and takes what is for a
-                // quorum queue that has no leader yet without ever confirming it. Once more is a duplicate at worst.
-                Err(error) if self.server.is_some() && patience.is_left() => {
-                    tracing::info!(%error, "publishing again");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-                published => return Ok(published?),
-            }
-        }
-    }
-
-    fn command(&self, command: impl FnOnce(&OwnServer)) -> Result<(), BoxError> {
-        let server = self.server.as_ref().ok_or("others use this server")?;
-        tokio::task::block_in_place(|| command(server));
-        Ok(())
-    }
 }
 
 #[async_trait]
 impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     type Source = RabbitMqSource;
 
-    // Of which the server may need one to see that a delivery is too old.
+    // By default the server looks for expired deliveries only once a minute.
     const PATIENCE: Duration = Duration::from_secs(150);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            // It would be the same server for a second time, which takes more than a minute.
+            // It would be the same server for a second time.
             Ability::ShortWindow if !QUORUM => {
                 Some("consumer_timeout is the server's, and proven with a quorum queue")
             }
@@ -93,25 +63,24 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
-        let server = tokio::task::block_in_place(|| match setup {
-            Setup::OwnBroker => Some(OwnServer::start("rabbitmq")),
-            Setup::ShortWindow => Some(OwnServer::start_with(
-                "rabbitmq",
-                "RABBITMQ_EXTRA_CONF",
-                WINDOW.0,
-            )),
-            _ => None,
-        });
-        let url = match &server {
-            Some(server) => server.url("AMQP_URL"),
-            None => environment("AMQP_URL"),
+        let server = match setup {
+            Setup::ShortWindow => Server(Some(tokio::task::block_in_place(|| {
+                OwnServer::start_with("rabbitmq", "RABBITMQ_EXTRA_CONF", WINDOW.0)
+            }))),
+            _ => Server::new("rabbitmq", setup),
         };
+        let url = server.url("AMQP_URL");
         let queue = TestQueue::on(&url, Self::KIND, &[]).await;
         let window = (setup == Setup::ShortWindow).then_some(WINDOW.1);
         Ok(Self {
             window,
             ..Self::on(queue, url, server)
         })
+    }
+
+    /// Every setup has a settle window and no lease: not worth starting a server for.
+    async fn capabilities(_setup: Setup) -> Result<Capabilities, BoxError> {
+        Ok(Self::fresh(Setup::Shared).await?.source().capabilities())
     }
 
     fn source(&self) -> RabbitMqSource {
@@ -124,22 +93,11 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
-        let publisher = match &self.server {
-            Some(_) => self
-                .broker
-                .publisher()
-                .confirm_limit(Duration::from_secs(3)),
-            None => self.broker.publisher(),
-        };
-        let publishing = messages
-            .iter()
-            .map(|message| self.publish_one(&publisher, message));
-        let publishing: Vec<_> = publishing.collect();
-        // In their order as far as one channel goes.
-        let at_once = if messages.len() > AT_ONCE { AT_ONCE } else { 1 };
-        let published = stream::iter(publishing).buffered(at_once);
-        published.try_collect::<()>().await?;
-        Ok(())
+        let publisher = self
+            .broker
+            .publisher()
+            .confirm_limit(self.server.confirm_timeout());
+        self.server.publish(&publisher, &self.name, messages).await
     }
 
     async fn left(&self) -> Result<u64, BoxError> {
@@ -152,18 +110,18 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     }
 
     async fn stop(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::stop)
+        self.server.command(OwnServer::stop)
     }
 
     async fn crash(&self) -> Result<(), BoxError> {
         // The server writes the names of its quorum queues half a second after the last declaration at the soonest, and
         // one that dies before that does not find them again, whatever it has confirmed.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        self.command(OwnServer::crash)
+        self.server.command(OwnServer::crash)
     }
 
     async fn start(&self) -> Result<(), BoxError> {
-        self.command(OwnServer::again)?;
+        self.server.command(OwnServer::again)?;
         *self.queue.write().await = TestQueue::attach(&self.url, self.name.clone()).await;
         Ok(())
     }
@@ -175,7 +133,7 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     async fn attach(address: &str) -> Result<Self, BoxError> {
         let (url, name) = address.split_once(' ').ok_or("no address")?;
         let queue = TestQueue::attach(url, name.to_owned()).await;
-        Ok(Self::on(queue, url.to_owned(), None))
+        Ok(Self::on(queue, url.to_owned(), Server(None)))
     }
 }
 

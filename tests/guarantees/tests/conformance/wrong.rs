@@ -1,5 +1,6 @@
 //! Adapters that are wrong in one way each: the suite catches them, and says where.
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::num::NonZeroUsize;
@@ -45,42 +46,23 @@ enum Fault {
     AnswersOnce,
 }
 
-const FAULTS: &[Fault] = &[
-    Fault::Nothing,
-    Fault::AcksAtDelivery,
-    Fault::NeverAcks,
-    Fault::DropsHandBacks,
-    Fault::IgnoresDelays,
-    Fault::DropsRepetitions,
-    Fault::LosesOneInTen,
-    Fault::AcksAllBefore,
-    Fault::AcksAnotherForWhatIsUnknown,
-    Fault::IsContentWithAnyToken,
-    Fault::CountsTokensAnew,
-    Fault::DeliversTooMuch,
-    Fault::LosesWhatIsDropped,
-    Fault::GoesOnAfterStop,
-    Fault::SettlesNothingAfterStop,
-    Fault::RepairsPayloads,
-    Fault::LosesHeaders,
-    Fault::InventsIds,
-    Fault::HidesLosses,
-    Fault::DoesNotCount,
-    Fault::DoesNotExtend,
-    Fault::AnswersOnce,
-];
+thread_local! {
+    /// The fault of the rigs that this thread makes. As a type parameter it would compile the suite once per fault.
+    static FAULT: Cell<Fault> = const { Cell::new(Fault::Nothing) };
+}
 
-/// The in-memory broker behind the adapter with `FAULTS[FAULT]`.
-struct Wrong<const FAULT: usize> {
+/// The in-memory broker behind a faulty adapter, with a patience of so many seconds.
+struct Wrong<const SECONDS: u64> {
     broker: MemoryBroker,
     window: bool,
+    fault: Fault,
 }
 
 #[async_trait]
-impl<const FAULT: usize> Rig for Wrong<FAULT> {
+impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
     type Source = WrongSource;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const PATIENCE: Duration = Duration::from_secs(SECONDS);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         (ability == Ability::Processes).then_some("the broker lives in one process")
@@ -90,6 +72,7 @@ impl<const FAULT: usize> Rig for Wrong<FAULT> {
         Ok(Self {
             broker: MemoryBroker::new(),
             window: setup == Setup::ShortWindow,
+            fault: FAULT.get(),
         })
     }
 
@@ -101,7 +84,7 @@ impl<const FAULT: usize> Rig for Wrong<FAULT> {
             capabilities = capabilities.settle_window(LEASE);
         }
         WrongSource {
-            fault: FAULTS[FAULT],
+            fault: self.fault,
             source: self.broker.queue(QUEUE).behave_as(capabilities),
         }
     }
@@ -327,23 +310,33 @@ impl Settle for Shared {
     }
 }
 
-/// A test that one fault is caught by cases, and by what they say.
+/// The case passes without the fault, and fails with it in these words.
+fn catches<const SECONDS: u64>(case: Case, fault: Fault, says: &str) -> Result<(), String> {
+    let [right, wrong] = [Fault::Nothing, fault].map(|fault| {
+        FAULT.set(fault);
+        run::<Wrong<SECONDS>>(case, module_path!())
+    });
+    match (right, wrong) {
+        (Outcome::Failed(why), _) => Err(format!("{case:?} fails without a fault: {why}")),
+        (_, Outcome::Failed(why)) if why.contains(says) => Ok(()),
+        (_, other) => Err(format!("{case:?} does not catch {fault:?}: {other:?}")),
+    }
+}
+
+/// Most faults show only when the patience runs out, so a short one is tried first. A slow machine needs the long one.
+fn assert_caught(case: Case, fault: Fault, says: &str) {
+    catches::<2>(case, fault, says)
+        .or_else(|_| catches::<20>(case, fault, says))
+        .unwrap();
+}
+
+/// One test per fault: the cases that catch it, and what they say.
 macro_rules! caught {
     ($($name:ident: $fault:ident by $($case:ident $says:literal),+;)+) => {
         $(
             #[test]
             fn $name() {
-                const FAULT: usize = Fault::$fault as usize;
-                assert_eq!(FAULTS[FAULT], Fault::$fault);
-                $(
-                    // The same without the fault passes, or is not for this broker.
-                    let right = run::<Wrong<0>>(Case::$case, module_path!());
-                    assert!(!matches!(right, Outcome::Failed(_)), "{right:?}");
-                    match run::<Wrong<FAULT>>(Case::$case, module_path!()) {
-                        Outcome::Failed(why) => assert!(why.contains($says), "{why}"),
-                        other => panic!("{:?} does not catch {:?}: {other:?}", Case::$case, Fault::$fault),
-                    }
-                )+
+                $(assert_caught(Case::$case, Fault::$fault, $says);)+
             }
         )+
     };

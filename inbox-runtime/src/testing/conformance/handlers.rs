@@ -1,3 +1,5 @@
+//! The messages, the handlers and the inbox that all cases use.
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,30 +11,30 @@ use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::testing::Patience;
+use crate::testing::patience::Patience;
 use crate::{Inbox, InboxBuilder, RetryPolicy, Stopped};
 
 /// The attempts of a message.
 const ATTEMPTS: u32 = 4;
 
 /// Longer than any restart of a broker, so that nothing is parked.
-const HOLD: Duration = Duration::from_secs(5 * 60);
+const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 /// What the handlers saw, and how they are to behave. Messages say it in their ids: see [`Bill`].
 #[derive(Debug, Clone)]
-pub(super) struct Scene(Arc<State>);
+pub(super) struct Probe(Arc<State>);
 
 #[derive(Debug)]
 struct State {
     entered: Mutex<Vec<String>>,
-    gate: Semaphore,
+    permits: Semaphore,
 }
 
-impl Scene {
+impl Probe {
     pub(super) fn new() -> Self {
         Self(Arc::new(State {
             entered: Mutex::default(),
-            gate: Semaphore::new(0),
+            permits: Semaphore::new(0),
         }))
     }
 
@@ -45,7 +47,7 @@ impl Scene {
 
     /// Lets so many slow messages pass.
     pub(super) fn pass(&self, messages: usize) {
-        self.0.gate.add_permits(messages);
+        self.0.permits.add_permits(messages);
     }
 }
 
@@ -56,7 +58,11 @@ pub(super) fn order(id: impl Into<String>) -> Envelope {
         .message_type("OrderPlaced")
 }
 
-/// Several orders.
+/// The ids `PREFIX-0`, `PREFIX-1` and so on.
+pub(super) fn numbered(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|n| format!("{prefix}-{n}")).collect()
+}
+
 pub(super) fn orders<I: Into<String>>(ids: impl IntoIterator<Item = I>) -> Vec<Envelope> {
     ids.into_iter().map(order).collect()
 }
@@ -64,7 +70,7 @@ pub(super) fn orders<I: Into<String>>(ids: impl IntoIterator<Item = I>) -> Vec<E
 /// The handler of all cases: one row, and the amount added to the account. `slow-..` then waits to be let through,
 /// `later-..` fails the first time, `poison-..` every time.
 #[derive(Debug)]
-struct Bill(Scene);
+struct Bill(Probe);
 
 impl Handler for Bill {
     type Db = Sqlite;
@@ -94,7 +100,7 @@ impl Handler for Bill {
                 bill("billing", one, tx).await?;
                 let failure = match id.split('-').next() {
                     Some("slow") => {
-                        let permit = self.0.0.gate.acquire().await;
+                        let permit = self.0.0.permits.acquire().await;
                         permit.map_err(failed)?.forget();
                         None
                     }
@@ -178,12 +184,12 @@ async fn bill(
 }
 
 /// The inbox of a case: consumer `billing`, one message in a transaction.
-pub(super) fn inbox(pool: &SqlitePool, source: impl Source, scene: &Scene) -> InboxBuilder<Sqlite> {
+pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
     Inbox::builder(pool.clone())
         .source("orders", source)
-        .register(Bill(scene.clone()))
+        .register(Bill(probe.clone()))
         .messages_per_transaction(1)
-        .longest_delay_in_memory(HOLD)
+        .longest_delay_in_memory(NEVER_PARKED)
         .retry(
             RetryPolicy::default()
                 .first_delay(Duration::from_millis(100))

@@ -1,3 +1,5 @@
+//! A case's queue and its assignments, with a time limit on every wait.
+
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +11,7 @@ use inbox_core::{
 };
 
 use super::rig::{Ability, Rig, Setup};
-use crate::testing::Patience;
+use crate::testing::patience::Patience;
 
 /// How often a condition is looked at.
 const PACE: Duration = Duration::from_millis(20);
@@ -19,11 +21,11 @@ pub(super) const QUIET: Duration = Duration::from_millis(700);
 
 /// A case's queue.
 #[derive(Debug)]
-pub(super) struct Stage<R> {
+pub(super) struct Queue<R> {
     pub(super) rig: R,
 }
 
-impl<R: Rig> Stage<R> {
+impl<R: Rig> Queue<R> {
     pub(super) async fn new(setup: Setup) -> Result<Self, BoxError> {
         let patience = Patience::new(R::PATIENCE.max(Duration::from_secs(60)));
         let rig = patience.wait_for(R::fresh(setup)).await;
@@ -80,20 +82,20 @@ impl<R: Rig> Stage<R> {
         Ok(())
     }
 
-    /// The broker has so many messages left, as far as it can count. No assignment is open any more.
-    pub(super) async fn ensure_left(&self, messages: u64) -> Result<(), BoxError> {
+    /// Waits until the broker has nothing left, if it can count. Drop all assignments first.
+    pub(super) async fn ensure_empty(&self) -> Result<(), BoxError> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
         }
         let mut patience = Patience::new(self.patience());
         loop {
             let left = self.rig.left().await?;
-            if left == messages {
+            if left == 0 {
                 return Ok(());
             }
             if !patience.is_left() {
                 return Err(format!(
-                    "the broker has {left} messages left, not {messages}, {:?} after the last assignment ended",
+                    "the broker has {left} messages left {:?} after the last assignment ended",
                     self.patience()
                 )
                 .into());

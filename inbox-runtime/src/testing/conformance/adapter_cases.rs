@@ -6,13 +6,11 @@ use std::time::Duration;
 use inbox_core::{BoxError, Envelope, SettleToken, Verdict};
 use tokio::time::Instant;
 
+use super::ensure::{Checked, ensure, ensure_eq};
+use super::handlers::{numbered, order, orders};
+use super::queue::{Opened, QUIET, Queue, Taken};
 use super::rig::{Rig, Setup};
-use super::scene::{order, orders};
-use super::stage::{Opened, QUIET, Stage, Taken};
-use super::{ensure, ensure_eq};
-use crate::testing::Patience;
-
-type Done = Result<(), BoxError>;
+use crate::testing::patience::Patience;
 
 const AT_ONCE: Verdict = Verdict::HandBack { delay: None };
 
@@ -27,8 +25,8 @@ fn pick(taken: &mut Vec<Taken>, id: &str) -> Result<Taken, BoxError> {
     Ok(taken.remove(position))
 }
 
-pub(super) async fn arrives_unchanged<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
+pub(super) async fn arrives_unchanged<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
     let every_byte: Vec<u8> = (0..=255).collect();
     let payloads = [
         b"{\"account\":\"acc-1\"}".to_vec(),
@@ -46,9 +44,9 @@ pub(super) async fn arrives_unchanged<R: Rig>() -> Done {
                 "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
             )
             .header("x-umlaut", "grüße");
-        stage.rig.publish(&[message]).await?;
+        queue.rig.publish(&[message]).await?;
     }
-    let mut opened = stage.open(payloads.len()).await?;
+    let mut opened = queue.open(payloads.len()).await?;
     let mut taken = opened.take(payloads.len()).await?;
     for (n, payload) in payloads.iter().enumerate() {
         let one = pick(&mut taken, &format!("m-{n}"))?;
@@ -77,19 +75,19 @@ pub(super) async fn arrives_unchanged<R: Rig>() -> Done {
         opened.ack(one).await?;
     }
     drop(opened);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn unsettled_comes_again<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    stage.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
-    let mut first = stage.open(3).await?;
+pub(super) async fn unsettled_comes_again<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
+    let mut first = queue.open(3).await?;
     let mut taken = first.take(3).await?;
     let acked = pick(&mut taken, "m-1")?;
     first.ack(acked).await?;
     drop((taken, first));
 
-    let mut second = stage.open(3).await?;
+    let mut second = queue.open(3).await?;
     let again = second.take_ids(&["m-2", "m-3"]).await?;
     ensure!(
         again.iter().all(|one| one.id != "m-1"),
@@ -99,21 +97,21 @@ pub(super) async fn unsettled_comes_again<R: Rig>() -> Done {
     second.settle_all(again, Verdict::Ack).await?;
     ensure_silent(&mut second, "all are acked").await?;
     drop(second);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-async fn ensure_silent(opened: &mut Opened, why: &str) -> Done {
+async fn ensure_silent(opened: &mut Opened, why: &str) -> Checked {
     match opened.next_within(QUIET).await? {
         None => Ok(()),
         Some(taken) => Err(format!("{why}, and `{}` is delivered", taken.id).into()),
     }
 }
 
-pub(super) async fn any_order<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    let all: Vec<String> = (0..20).map(|n| format!("m-{n}")).collect();
-    stage.rig.publish(&orders(all.clone())).await?;
-    let mut first = stage.open(20).await?;
+pub(super) async fn any_order<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let all = numbered("m", 20);
+    queue.rig.publish(&orders(&all)).await?;
+    let mut first = queue.open(20).await?;
     let mut taken = first.take(20).await?;
     // Alone, from the back; then several at once with gaps and in no order; `m-3` and `m-11` are left.
     for id in ["m-19", "m-7"] {
@@ -135,14 +133,14 @@ pub(super) async fn any_order<R: Rig>() -> Done {
     ensure_eq!(ids(&taken), ["m-3", "m-11"], "what is in work");
     drop((taken, first));
 
-    let mut second = stage.open(20).await?;
+    let mut second = queue.open(20).await?;
     let again = second.take_ids(&["m-3", "m-11"]).await?;
     let acked: Vec<_> = again
         .iter()
         .map(|one| one.id.as_str())
         .filter(|id| !["m-3", "m-11"].contains(id))
         .collect();
-    if stage.capabilities().acks_in_order {
+    if queue.capabilities().acks_in_order {
         ensure!(
             !acked.iter().any(|id| ["m-0", "m-1", "m-2"].contains(id)),
             "before `m-3` all is acked, and {acked:?} came again"
@@ -154,7 +152,7 @@ pub(super) async fn any_order<R: Rig>() -> Done {
     }
     second.settle_all(again, Verdict::Ack).await?;
     drop(second);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
 /// Takes what else comes.
@@ -166,13 +164,13 @@ async fn drain(opened: &mut Opened) -> Result<Vec<Taken>, BoxError> {
     Ok(rest)
 }
 
-pub(super) async fn settled_once<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    stage
+pub(super) async fn settled_once<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    queue
         .rig
         .publish(&orders(["m-1", "m-2", "m-3", "m-4"]))
         .await?;
-    let mut first = stage.open(4).await?;
+    let mut first = queue.open(4).await?;
     let mut taken = first.take_ids(&["m-1", "m-2", "m-3", "m-4"]).await?;
     let one = pick(&mut taken, "m-1")?;
     let number = one.delivery.token.number();
@@ -198,7 +196,7 @@ pub(super) async fn settled_once<R: Rig>() -> Done {
     first.ack(two).await?;
     drop((taken, first));
 
-    let mut second = stage.open(4).await?;
+    let mut second = queue.open(4).await?;
     let again = second.take_ids(&["m-3", "m-4"]).await?;
     ensure!(
         again.iter().all(|one| ["m-3", "m-4"].contains(&&*one.id)),
@@ -207,13 +205,13 @@ pub(super) async fn settled_once<R: Rig>() -> Done {
     );
     second.settle_all(again, Verdict::Ack).await?;
     drop(second);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn stale_tokens<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    stage.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
-    let mut first = stage.open(1).await?;
+pub(super) async fn stale_tokens<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
+    let mut first = queue.open(1).await?;
     let one = first.next().await?;
     let mut numbers = vec![one.delivery.token.number()];
     let acked = one.id.clone();
@@ -228,14 +226,14 @@ pub(super) async fn stale_tokens<R: Rig>() -> Done {
 
     // Two are unsettled here, whose numbers may be anything but those of the first assignment, unless they name the same
     // messages.
-    let mut second = stage.open(2).await?;
+    let mut second = queue.open(2).await?;
     let left: Vec<&str> = left.into_iter().collect();
     let again = second.take_ids(&left).await?;
     for number in numbers {
         let same = again
             .iter()
             .any(|one| one.delivery.token.number() == number && one.id != acked);
-        if same && stage.capabilities().acks_in_order {
+        if same && queue.capabilities().acks_in_order {
             // A position in a log is the same number in each assignment, and means the same message.
             continue;
         }
@@ -245,17 +243,17 @@ pub(super) async fn stale_tokens<R: Rig>() -> Done {
     }
     drop((again, second));
 
-    let mut third = stage.open(2).await?;
+    let mut third = queue.open(2).await?;
     let again = third.take_ids(&left).await?;
     third.settle_all(again, Verdict::Ack).await?;
     drop(third);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn handed_back<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    stage.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
-    let mut first = stage.open(3).await?;
+pub(super) async fn handed_back<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
+    let mut first = queue.open(3).await?;
     let mut taken = first.take_ids(&["m-1", "m-2", "m-3"]).await?;
     let one = pick(&mut taken, "m-1")?;
     let two = pick(&mut taken, "m-2")?;
@@ -276,31 +274,31 @@ pub(super) async fn handed_back<R: Rig>() -> Done {
     }
     // Where a log goes on only with the next assignment, it comes with that.
     drop((taken, first));
-    let mut second = stage.open(3).await?;
+    let mut second = queue.open(3).await?;
     let again = second.take_ids(&["m-1", "m-2"]).await?;
     second.settle_all(again, Verdict::Ack).await?;
     let rest = drain(&mut second).await?;
-    if !stage.capabilities().acks_in_order {
+    if !queue.capabilities().acks_in_order {
         ensure!(rest.is_empty(), "{:?} was acked and came again", ids(&rest));
     }
     second.settle_all(rest, Verdict::Ack).await?;
     drop(second);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    let longest = stage.capabilities().longest_delay.unwrap_or_default();
+pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let longest = queue.capabilities().longest_delay.unwrap_or_default();
     let delay = longest.min(Duration::from_secs(2));
-    stage.rig.publish(&orders(["m-1"])).await?;
-    let mut opened = stage.open(2).await?;
+    queue.rig.publish(&orders(["m-1"])).await?;
+    let mut opened = queue.open(2).await?;
     let one = opened.next().await?;
     let before = Instant::now();
     opened
         .settle_all([one], Verdict::HandBack { delay: Some(delay) })
         .await?;
     // Others pass meanwhile.
-    stage.rig.publish(&orders(["m-2"])).await?;
+    queue.rig.publish(&orders(["m-2"])).await?;
     let next = opened.next().await?;
     ensure_eq!(next.id.as_str(), "m-2", "what comes while `m-1` waits");
     opened.ack(next).await?;
@@ -314,15 +312,15 @@ pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Done {
     );
     opened.ack(again).await?;
     drop(opened);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn counted<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    stage.rig.publish(&orders(["m-1"])).await?;
+pub(super) async fn counted<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    queue.rig.publish(&orders(["m-1"])).await?;
     let mut last = None;
     for expected in 0..3 {
-        let mut opened = stage.open(1).await?;
+        let mut opened = queue.open(1).await?;
         let one = opened.next().await?;
         let count = one.delivery.earlier_deliveries;
         match expected {
@@ -345,14 +343,14 @@ pub(super) async fn counted<R: Rig>() -> Done {
             opened.settle_all([one], AT_ONCE).await?;
         }
     }
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn within_the_prefetch<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    let all: Vec<String> = (0..12).map(|n| format!("m-{n}")).collect();
-    stage.rig.publish(&orders(all)).await?;
-    let mut opened = stage.open(4).await?;
+pub(super) async fn within_the_prefetch<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let all = numbered("m", 12);
+    queue.rig.publish(&orders(all)).await?;
+    let mut opened = queue.open(4).await?;
     let mut taken = opened.take(4).await?;
     ensure_silent(&mut opened, "four of a prefetch of four are unsettled").await?;
     // Each settle makes room for one.
@@ -365,20 +363,20 @@ pub(super) async fn within_the_prefetch<R: Rig>() -> Done {
     ensure_silent(&mut opened, "all are delivered").await?;
     opened.settle_all(taken, Verdict::Ack).await?;
     drop(opened);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn dropped_waits<R: Rig>() -> Done {
+pub(super) async fn dropped_waits<R: Rig>() -> Checked {
     const MESSAGES: usize = 200;
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    let mut opened = stage.open(MESSAGES).await?;
-    let all: Vec<String> = (0..MESSAGES).map(|n| format!("m-{n}")).collect();
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let mut opened = queue.open(MESSAGES).await?;
+    let all = numbered("m", MESSAGES);
     let mut missing: BTreeSet<String> = all.iter().cloned().collect();
-    let mut patience = Patience::new(stage.patience());
+    let mut patience = Patience::new(queue.patience());
     let messages = orders(all);
     let publishing = async {
         for some in messages.chunks(10) {
-            stage.rig.publish(some).await?;
+            queue.rig.publish(some).await?;
         }
         Ok::<_, BoxError>(())
     };
@@ -411,14 +409,14 @@ pub(super) async fn dropped_waits<R: Rig>() -> Done {
     };
     futures_util::future::try_join(publishing, taking).await?;
     drop(opened);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn stopped<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::Shared).await?;
-    let all: Vec<String> = (0..6).map(|n| format!("m-{n}")).collect();
-    stage.rig.publish(&orders(all)).await?;
-    let mut opened = stage.open(4).await?;
+pub(super) async fn stopped<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let all = numbered("m", 6);
+    queue.rig.publish(&orders(all)).await?;
+    let mut opened = queue.open(4).await?;
     let taken = opened.take(2).await?;
     opened.stop().await?;
     opened.stop().await?;
@@ -427,7 +425,7 @@ pub(super) async fn stopped<R: Rig>() -> Done {
     opened.settle_all(taken, Verdict::Ack).await?;
     drop(opened);
 
-    let mut next = stage.open(6).await?;
+    let mut next = queue.open(6).await?;
     let rest = next.take(4).await?;
     ensure!(
         rest.iter().all(|one| !done.contains(&one.id)),
@@ -436,19 +434,19 @@ pub(super) async fn stopped<R: Rig>() -> Done {
     );
     next.settle_all(rest, Verdict::Ack).await?;
     drop(next);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }
 
-pub(super) async fn kept_beyond_its_lease<R: Rig>() -> Done {
-    let stage = Stage::<R>::new(Setup::ShortWindow).await?;
-    let lease = stage
+pub(super) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::ShortWindow).await?;
+    let lease = queue
         .capabilities()
         .lease
         .ok_or("the source states no lease")?;
-    stage.rig.publish(&[order("m-1")]).await?;
-    let mut first = stage.open(1).await?;
+    queue.rig.publish(&[order("m-1")]).await?;
+    let mut first = queue.open(1).await?;
     let one = first.next().await?;
-    let mut second = stage.open(1).await?;
+    let mut second = queue.open(1).await?;
     // Nobody polls the first one meanwhile, as when all places of the prefetch are taken.
     if let Some(taken) = second.next_within(lease * 3).await? {
         return Err(format!("`{}` is in work, and was given to another one", taken.id).into());
@@ -458,13 +456,13 @@ pub(super) async fn kept_beyond_its_lease<R: Rig>() -> Done {
     ensure_silent(&mut second, "it was acked").await?;
 
     // What nobody holds any more comes again.
-    stage.rig.publish(&[order("m-2")]).await?;
+    queue.rig.publish(&[order("m-2")]).await?;
     let one = second.next().await?;
     drop((one, second));
-    let mut third = stage.open(1).await?;
+    let mut third = queue.open(1).await?;
     let again = third.next().await?;
     ensure_eq!(again.id.as_str(), "m-2", "what was left behind");
     third.ack(again).await?;
     drop(third);
-    stage.ensure_left(0).await
+    queue.ensure_empty().await
 }

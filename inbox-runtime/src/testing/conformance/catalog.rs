@@ -45,9 +45,9 @@ macro_rules! __conformance_cases {
             Window what_takes_longer_than_the_settle_window_bills_once
                 "The broker takes a delivery away while its handler runs.";
             Retried a_failed_message_is_tried_again_while_others_pass
-                "A failure is handed back with a delay or held; completions are out of order.";
+                "A failure is handed back with a delay, or delayed in memory; completions are out of order.";
             Poison poison_among_good_messages_becomes_a_dead_letter
-                "What can never be handled is kept, and acked; the others pass.";
+                "What can never be handled is dead-lettered and acked; the others pass.";
             BackPressure a_busy_inbox_takes_no_more_than_its_prefetch
                 "With slow handlers no more is taken than the builder says.";
             Grace a_shutdown_with_grace_finishes_what_runs
@@ -63,7 +63,7 @@ macro_rules! __conformance_cases {
             FanOut every_consumer_bills_once
                 "A delivery for two consumers, one of which fails, is acked once when both are done (K16).";
             OddIds odd_ids_are_kept_apart_and_missing_ones_are_dead_letters
-                "Ids are compared byte by byte; a message without one is kept.";
+                "Ids are compared byte by byte; a message without one is dead-lettered.";
             TwoInboxes two_inboxes_share_a_queue
                 "Two inboxes consume one queue whose producer repeats itself.";
             TenThousand ten_thousand_messages_with_duplicates_bill_each_once
@@ -88,7 +88,7 @@ macro_rules! __conformance_suite {
         /// Which cases there are, which of them do not apply, and why.
         #[test]
         fn which_cases_apply() {
-            $crate::testing::conformance::tell::<$rig>();
+            $crate::testing::conformance::list_cases::<$rig>();
         }
 
         /// Started by others in a process of its own; by itself it does nothing.
@@ -114,3 +114,30 @@ macro_rules! __conformance_tests {
         )+
     };
 }
+
+/// The list of cases as an enum.
+macro_rules! case_enum {
+    ([] $($case:ident $name:ident $doc:literal;)+) => {
+        /// A case of the suite.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
+        pub enum Case {
+            $(#[doc = $doc] $case,)+
+        }
+
+        impl Case {
+            /// Every case.
+            pub const ALL: &[Self] = &[$(Self::$case),+];
+
+            /// The name of its test.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$case => stringify!($name),)+
+                }
+            }
+        }
+    };
+}
+
+__conformance_cases! { [case_enum] }

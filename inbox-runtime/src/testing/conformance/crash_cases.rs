@@ -1,0 +1,265 @@
+//! Cases in which a connection, a process or the broker fails under a running inbox.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+
+use futures_util::future::join_all;
+use inbox_core::BoxError;
+
+use super::ensure::{Checked, ensure, ensure_eq};
+use super::fixture::Fixture;
+use super::handlers::{Running, inbox, orders};
+use super::impaired::{HidesWindow, LosesAck};
+use super::ledger;
+use super::process::{Process, new_runtime};
+use super::rig::{Rig, Setup};
+use crate::testing::{Patience, Step};
+
+pub(super) async fn lost_ack<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = ["m-1", "m-2", "m-3"];
+    app.publish(ids).await?;
+    let (source, record) = app.recorded();
+    let lossy = LosesAck {
+        source,
+        message: "m-1",
+        lost: Arc::default(),
+    };
+    let is_lost = Arc::clone(&lossy.lost);
+    let running = Running::start(inbox(&app.ledger.pool, lossy, &app.probe)).await?;
+    let again = async || Ok(record.acks().iter().any(|(id, _)| id == "m-1"));
+    app.queue
+        .eventually("an ack of `m-1` that arrives", again)
+        .await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    ensure!(is_lost.happened.load(Ordering::SeqCst), "no ack was lost");
+    ensure_eq!(app.probe.entered("m-1"), 1, "runs of the handler");
+    ensure!(
+        record.deliveries("m-1") >= 2,
+        "its ack was lost, and it did not come again"
+    );
+    app.ensure_billed_once(ids).await
+}
+
+/// How many rows a message has after an end at this step.
+fn rows_after(step: Step) -> i64 {
+    i64::from(matches!(step, Step::AfterCommit | Step::BeforeAck))
+}
+
+/// Runs a check for all steps at once, each on its own queue: most of the time is spent waiting for redelivery.
+async fn at_each_step<F: Future<Output = Checked>>(check: impl Fn(Step) -> F) -> Checked {
+    let results = join_all(Step::ALL.map(check)).await;
+    for (step, result) in Step::ALL.into_iter().zip(results) {
+        result.map_err(|error| format!("{step:?}: {error}"))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn sudden_end<R: Rig>() -> Checked {
+    at_each_step(end_at::<R>).await
+}
+
+/// An inbox whose tasks, connections and assignment are gone at once when it reaches the step.
+async fn end_at<R: Rig>(step: Step) -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = ["m-1", "m-2", "m-3"];
+    app.publish(ids).await?;
+    let runtime = new_runtime()?;
+    let (reached, reaching) = tokio::sync::oneshot::channel::<()>();
+    let reached = Mutex::new(Some(reached));
+    let (gone, end) = mpsc::channel::<()>();
+    let end = Mutex::new(end);
+    let hook = move |at: Step, id: &str| {
+        if at != step || id != "m-1" {
+            return;
+        }
+        let sender = reached
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some(sender) = sender {
+            let _ = sender.send(());
+        }
+        // Until the runtime is gone; what unwinds from here on leads nowhere.
+        let _ = end.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        std::panic::resume_unwind(Box::new("the end of the process"));
+    };
+    let source = app.queue.rig.source();
+    let file = app.ledger.file().to_owned();
+    let probe = app.probe.clone();
+    let running = runtime.spawn(async move {
+        let pool = ledger::open(&file).await?;
+        let inbox = inbox(&pool, source, &probe).on_step(hook).build().await?;
+        inbox.run_until(std::future::pending()).await;
+        Ok::<_, BoxError>(())
+    });
+    let patience = Patience::new(app.queue.patience());
+    let waiting = patience.wait_for(reaching).await;
+    let is_running = !running.is_finished();
+    runtime.shutdown_background();
+    drop(gone);
+    ensure!(
+        waiting.is_some_and(|reached| reached.is_ok()) && is_running,
+        "the inbox did not come to this step"
+    );
+    ensure_eq!(
+        app.ledger.rows().await?,
+        rows_after(step),
+        "rows at the end"
+    );
+    app.finish(&ids).await
+}
+
+pub(super) async fn killed<R: Rig>(entry: &str) -> Checked {
+    at_each_step(|step| killed_at::<R>(entry, step)).await
+}
+
+async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = ["m-1", "m-2", "m-3"];
+    app.publish(ids).await?;
+    let process = Process::start(
+        entry,
+        &app.queue.rig.address(),
+        app.ledger.file(),
+        Some(step),
+    )?;
+    let mut process = process.until_reached(app.queue.patience()).await?;
+    process.kill()?;
+    ensure_eq!(
+        app.ledger.rows().await?,
+        rows_after(step),
+        "rows at the kill"
+    );
+    app.finish(&ids).await
+}
+
+/// Messages are published until each process has billed some of them, however late it came: what is proven is that
+/// everyone takes part, and not that the broker is fair.
+pub(super) async fn processes_share<R: Rig>(entry: &str, processes: usize) -> Checked {
+    const WAVE: usize = 100;
+    let app = Fixture::<R>::new(Setup::SharedLoad).await?;
+    let start = || {
+        let address = app.queue.rig.address();
+        Process::start(entry, &address, app.ledger.file(), None)
+    };
+    let mut ids: Vec<String> = Vec::new();
+    let mut running = Vec::new();
+    for _ in 0..processes {
+        running.push(start()?);
+    }
+    publish_until_each_bills(&app, &mut ids, &running, WAVE).await?;
+
+    let before = ids.len();
+    publish_wave(&app, &mut ids, WAVE).await?;
+    app.until_billed(before + WAVE / 4).await?;
+    running.remove(0).kill()?;
+    running.push(start()?);
+    publish_until_each_bills(&app, &mut ids, &running, WAVE).await?;
+    drop(running);
+    let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
+    app.finish(&ids).await
+}
+
+async fn publish_wave<R: Rig>(app: &Fixture<R>, ids: &mut Vec<String>, messages: usize) -> Checked {
+    let wave: Vec<String> = (ids.len()..ids.len() + messages)
+        .map(|n| format!("m-{n}"))
+        .collect();
+    app.publish(&wave).await?;
+    ids.extend(wave);
+    Ok(())
+}
+
+async fn publish_until_each_bills<R: Rig>(
+    app: &Fixture<R>,
+    ids: &mut Vec<String>,
+    running: &[Process],
+    wave: usize,
+) -> Checked {
+    let mut patience = Patience::new(app.queue.patience());
+    loop {
+        publish_wave(app, ids, wave).await?;
+        app.until_billed(ids.len()).await?;
+        let took_part = app.ledger.processes().await?;
+        let idle = running
+            .iter()
+            .filter(|process| !took_part.contains(&process.id()));
+        let idle = idle.count();
+        if idle == 0 {
+            return Ok(());
+        }
+        ensure!(
+            patience.is_left(),
+            "of {} processes {idle} have billed nothing, and {} messages are billed",
+            running.len(),
+            ids.len()
+        );
+    }
+}
+
+pub(super) async fn beyond_the_window<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::ShortWindow).await?;
+    let ids = ["slow-1", "m-2"];
+    app.publish(ids).await?;
+    let (source, record) = app.recorded();
+    let running = inbox(&app.ledger.pool, HidesWindow(source), &app.probe);
+    // Room for the second delivery beside what is in work.
+    let running = Running::start(running.prefetch(4)).await?;
+    app.until_entered("slow-1").await?;
+    let again = async || Ok(record.deliveries("slow-1") >= 2);
+    app.queue
+        .eventually("a second delivery of what takes too long", again)
+        .await?;
+    app.probe.pass(2);
+    app.until_billed(2).await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    ensure_eq!(app.probe.entered("slow-1"), 1, "runs of the handler");
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn cut<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = ["slow-1", "m-2", "m-3"];
+    app.publish(ids).await?;
+    let (running, record) = app.run().await?;
+    app.until_entered("slow-1").await?;
+    app.queue.rig.cut().await?;
+    let again = async || Ok(record.opened().1 >= 2);
+    app.queue
+        .eventually("the source opened again", again)
+        .await?;
+    app.probe.pass(2);
+    app.until_billed(3).await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    ensure_eq!(app.probe.entered("slow-1"), 1, "runs of the handler");
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn broker_ends<R: Rig>(is_graceful: bool) -> Checked {
+    let app = Fixture::<R>::new(Setup::OwnBroker).await?;
+    let rig = &app.queue.rig;
+    rig.publish(&orders(["m-1"])).await?;
+    let (running, record) = app.run().await?;
+    app.until_acked(&record, 1).await?;
+    rig.publish(&orders(["slow-2", "m-3", "m-4"])).await?;
+    app.until_entered("slow-2").await?;
+    if is_graceful {
+        rig.stop().await?;
+    } else {
+        rig.crash().await?;
+    }
+    // The work goes on without the broker.
+    app.probe.pass(1);
+    app.until_billed(2).await?;
+    rig.start().await?;
+    rig.publish(&orders(["m-5"])).await?;
+    let ids = ["m-1", "slow-2", "m-3", "m-4", "m-5"];
+    app.until_billed(ids.len()).await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    ensure_eq!(app.probe.entered("slow-2"), 1, "runs of the handler");
+    app.ensure_billed_once(ids).await
+}

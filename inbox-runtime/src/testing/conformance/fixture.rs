@@ -1,0 +1,126 @@
+//! An application around a case's queue: inbox, handlers and ledger.
+
+use inbox_core::{BoxError, Verdict};
+
+use super::ensure::Checked;
+use super::handlers::{Probe, Running, inbox, orders};
+use super::ledger::Ledger;
+use super::queue::{QUIET, Queue};
+use super::rig::{Ability, Rig, Setup};
+use crate::testing::patience::Patience;
+use crate::testing::recorded::{Event, Record, Recorded};
+
+/// A queue, a ledger, and the handlers' scene.
+pub(super) struct Fixture<R> {
+    pub(super) queue: Queue<R>,
+    pub(super) ledger: Ledger,
+    pub(super) probe: Probe,
+}
+
+impl<R: Rig> Fixture<R> {
+    pub(super) async fn new(setup: Setup) -> Result<Self, BoxError> {
+        Ok(Self {
+            queue: Queue::new(setup).await?,
+            ledger: Ledger::new().await?,
+            probe: Probe::new(),
+        })
+    }
+
+    pub(super) fn recorded(&self) -> (Recorded<R::Source>, Record) {
+        Recorded::new(self.queue.rig.source())
+    }
+
+    /// An inbox that records what it does.
+    pub(super) async fn run(&self) -> Result<(Running, Record), BoxError> {
+        let (source, record) = self.recorded();
+        let inbox = inbox(&self.ledger.pool, source, &self.probe).on_step(record.step_hook());
+        Ok((Running::start(inbox).await?, record))
+    }
+
+    pub(super) async fn until_acked(&self, record: &Record, messages: usize) -> Checked {
+        let what = format!("{messages} acks");
+        let acked = async || Ok(record.acks().len() >= messages);
+        let all = self.queue.eventually(&what, acked).await;
+        all.map_err(|error| format!("{error}; there are {}", record.acks().len()).into())
+    }
+
+    /// Lets ordinary inboxes do what is left, until these messages are billed and the broker has nothing more.
+    pub(super) async fn finish(&self, ids: &[&str]) -> Checked {
+        let mut patience = Patience::new(self.queue.patience());
+        loop {
+            let (running, record) = self.run().await?;
+            self.until_billed(ids.len()).await?;
+            // What is billed already may come again, and nobody knows when.
+            tokio::time::sleep(QUIET).await;
+            let each = async || Ok(is_all_acked(&record));
+            self.queue.eventually("the ack of each", each).await?;
+            self.stop(running).await?;
+            let is_done = R::lacks(Ability::Count).is_some() || self.queue.rig.left().await? == 0;
+            if is_done || !patience.is_left() {
+                break;
+            }
+        }
+        self.ensure_billed_once(ids.iter().copied()).await
+    }
+
+    /// The broker has nothing left, and exactly these messages were billed, once each.
+    pub(super) async fn ensure_billed_once(
+        &self,
+        ids: impl IntoIterator<Item: Into<String>>,
+    ) -> Checked {
+        self.queue.ensure_empty().await?;
+        self.ledger.ensure_billed_by("billing", ids).await
+    }
+
+    pub(super) async fn publish(&self, ids: impl IntoIterator<Item: Into<String>>) -> Checked {
+        self.queue.rig.publish(&orders(ids)).await
+    }
+
+    /// Waits until the latest delivery of each message is acked.
+    pub(super) async fn until_each_acked(
+        &self,
+        record: &Record,
+        ids: &[impl AsRef<str>],
+    ) -> Checked {
+        let acked = async || {
+            let events = record.events();
+            Ok(ids.iter().all(|id| is_last_acked(&events, id.as_ref())))
+        };
+        self.queue.eventually("acks of all", acked).await
+    }
+
+    pub(super) async fn until_billed(&self, messages: usize) -> Checked {
+        let messages = i64::try_from(messages)?;
+        let what = format!("{messages} rows");
+        let billed = async || Ok(self.ledger.rows().await? >= messages);
+        self.queue.eventually(&what, billed).await
+    }
+
+    pub(super) async fn until_entered(&self, id: &str) -> Checked {
+        let entered = async || Ok(self.probe.entered(id) > 0);
+        self.queue
+            .eventually(&format!("`{id}` in its handler"), entered)
+            .await
+    }
+
+    pub(super) async fn stop(&self, running: Running) -> Result<crate::Stopped, BoxError> {
+        running.stop(self.queue.patience()).await
+    }
+}
+
+/// Whether there is an ack for every delivery.
+fn is_all_acked(record: &Record) -> bool {
+    let acks = record.acks().len();
+    let is_delivery = |event: &&Event| matches!(event, Event::Delivered { .. });
+    acks >= record.events().iter().filter(is_delivery).count()
+}
+
+/// The last delivery of it was acked.
+fn is_last_acked(events: &[Event], id: &str) -> bool {
+    let last = |wanted: &dyn Fn(&Event) -> bool| events.iter().rposition(wanted);
+    let delivered = last(&|event| matches!(event, Event::Delivered { id: of, .. } if of == id));
+    let acked = last(
+        &|event| matches!(event, Event::Settled { id: of, verdict: Verdict::Ack, done: true, .. } if of == id),
+    );
+    acked > delivered
+}

@@ -1,0 +1,160 @@
+//! Wrappers that impair a source: one loses an ack, one hides the settle window.
+
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use inbox_core::{
+    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Settle,
+    SettleError, SettleToken, Source, SourceError, Verdict,
+};
+use tokio::sync::Notify;
+
+/// Loses the first ack of a message together with its assignment.
+pub(super) struct LosesAck<S> {
+    pub(super) source: S,
+    pub(super) message: &'static str,
+    pub(super) lost: Arc<Lost>,
+}
+
+#[derive(Default)]
+pub(super) struct Lost {
+    pub(super) happened: AtomicBool,
+    disconnect: Notify,
+}
+
+#[async_trait]
+impl<S: Source> Source for LosesAck<S> {
+    fn system(&self) -> &'static str {
+        self.source.system()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.source.capabilities()
+    }
+
+    fn id_sources(&self) -> Vec<IdSource> {
+        self.source.id_sources()
+    }
+
+    fn problems(&self) -> Vec<String> {
+        self.source.problems()
+    }
+
+    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
+        self.source.learn(needs).await
+    }
+
+    async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
+        let assignment = self.source.open(prefetch).await?;
+        let token = Arc::<OnceLock<u64>>::default();
+        Ok(Assignment {
+            deliveries: Box::new(LosesAckDeliveries {
+                deliveries: assignment.deliveries,
+                id_sources: self.source.id_sources(),
+                message: self.message,
+                token: Arc::clone(&token),
+                lost: Arc::clone(&self.lost),
+            }),
+            settle: Arc::new(LosesAckSettle {
+                settle: assignment.settle,
+                token,
+                lost: Arc::clone(&self.lost),
+                is_gone: AtomicBool::new(false),
+            }),
+        })
+    }
+}
+
+struct LosesAckDeliveries {
+    deliveries: Box<dyn Deliveries>,
+    id_sources: Vec<IdSource>,
+    message: &'static str,
+    token: Arc<OnceLock<u64>>,
+    lost: Arc<Lost>,
+}
+
+#[async_trait]
+impl Deliveries for LosesAckDeliveries {
+    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
+        let next = tokio::select! {
+            biased;
+            () = self.lost.disconnect.notified() => {
+                return Err(SourceError::new("the connection broke with an ack on its way"));
+            }
+            next = self.deliveries.next() => next?,
+        };
+        if let Some(delivery) = &next
+            && !self.lost.happened.load(Ordering::SeqCst)
+            && delivery
+                .envelope
+                .identify(IdFrom::MessageId, &self.id_sources, None)
+                .is_ok_and(|id| id.as_str() == self.message)
+        {
+            let _ = self.token.set(delivery.token.number());
+        }
+        Ok(next)
+    }
+
+    async fn stop(&mut self) {
+        self.deliveries.stop().await;
+    }
+}
+
+struct LosesAckSettle {
+    settle: Arc<dyn Settle>,
+    token: Arc<OnceLock<u64>>,
+    lost: Arc<Lost>,
+    is_gone: AtomicBool,
+}
+
+#[async_trait]
+impl Settle for LosesAckSettle {
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        let number = self.token.get().copied();
+        let is_it = |token: &SettleToken| Some(token.number()) == number;
+        if verdicts.iter().any(|(token, _)| is_it(token))
+            && !self.lost.happened.swap(true, Ordering::SeqCst)
+        {
+            self.is_gone.store(true, Ordering::SeqCst);
+            self.lost.disconnect.notify_one();
+        }
+        if self.is_gone() {
+            return verdicts.iter().map(|_| Err(SettleError::Gone)).collect();
+        }
+        self.settle.settle(verdicts).await
+    }
+
+    fn is_gone(&self) -> bool {
+        self.is_gone.load(Ordering::SeqCst) || self.settle.is_gone()
+    }
+}
+
+/// Hides the settle window from the runtime, which otherwise hands back in time.
+pub(super) struct HidesWindow<S>(pub(super) S);
+
+#[async_trait]
+impl<S: Source> Source for HidesWindow<S> {
+    fn system(&self) -> &'static str {
+        self.0.system()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = self.0.capabilities();
+        capabilities.settle_window = None;
+        capabilities
+    }
+
+    fn id_sources(&self) -> Vec<IdSource> {
+        self.0.id_sources()
+    }
+
+    fn problems(&self) -> Vec<String> {
+        self.0.problems()
+    }
+
+    async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
+        self.0.open(prefetch).await
+    }
+}

@@ -1,0 +1,261 @@
+//! Cases with a whole inbox on a healthy broker: retries, dead letters, back-pressure, shutdown, load.
+
+use std::time::Duration;
+
+use inbox_core::Envelope;
+
+use super::ensure::{Checked, ensure, ensure_eq};
+use super::fixture::Fixture;
+use super::handlers::{Running, inbox, numbered, order, orders, with_notifications};
+use super::queue::QUIET;
+use super::rig::{Rig, Setup};
+use crate::testing::Step;
+use crate::testing::recorded::Event;
+
+pub(super) async fn ack_after_commit<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("m", 10);
+    app.publish(&ids).await?;
+    let (running, record) = app.run().await?;
+    app.until_acked(&record, ids.len()).await?;
+    app.stop(running).await?;
+    let events = record.events();
+    for id in &ids {
+        let committed = events.iter().position(
+            |event| matches!(event, Event::Reached { step: Step::AfterCommit, id: of } if of == id),
+        );
+        let asked = events
+            .iter()
+            .position(|event| matches!(event, Event::Settling(of) if of.contains(id)));
+        ensure!(
+            committed.is_some() && committed < asked,
+            "`{id}`: the commit is event {committed:?}, its ack event {asked:?}"
+        );
+        let settles = events
+            .iter()
+            .filter(|event| matches!(event, Event::Settled { id: of, .. } if of == id));
+        ensure_eq!(settles.count(), 1, "settles of `{id}`");
+    }
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn retried<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let mut ids = numbered("m", 20);
+    ids.insert(0, "later-1".to_owned());
+    ids.insert(5, "later-2".to_owned());
+    app.publish(&ids).await?;
+    let (running, record) = app.run().await?;
+    app.until_billed(ids.len()).await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    for id in ["later-1", "later-2"] {
+        ensure_eq!(app.probe.entered(id), 2, "runs of `{id}`");
+    }
+    if app.queue.capabilities().longest_delay.is_none() {
+        ensure_eq!(
+            record.hand_backs(),
+            0,
+            "hand-backs to a broker without delays"
+        );
+    }
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn poison<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let good = numbered("m", 20);
+    let mut messages = orders(&good);
+    messages.insert(0, order("poison-1"));
+    messages.insert(9, order("poison-2"));
+    let undecodable = Envelope::new(&b"\xff\xfe no JSON"[..]);
+    messages.insert(14, undecodable.id("broken-1").message_type("OrderPlaced"));
+    app.queue.rig.publish(&messages).await?;
+    let (running, record) = app.run().await?;
+    let all =
+        async || Ok(record.acks().len() >= messages.len() && record.deliveries("poison-2") > 0);
+    app.queue
+        .eventually("acks of good and bad ones", all)
+        .await?;
+    let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
+    app.queue.eventually("the dead letters", kept).await?;
+    app.stop(running).await?;
+    ensure_eq!(
+        app.ledger.dead_letters().await?,
+        ["attempts_exhausted", "attempts_exhausted", "undecodable"],
+        "dead letters"
+    );
+    app.ensure_billed_once(good).await
+}
+
+pub(super) async fn back_pressure<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("slow", 12);
+    app.publish(&ids).await?;
+    let (source, record) = app.recorded();
+    let running = inbox(&app.ledger.pool, source, &app.probe).prefetch(4);
+    let running = Running::start(running).await?;
+    let taken = || ids.iter().map(|id| record.deliveries(id)).sum::<usize>();
+    let full = async || Ok(taken() >= 4);
+    app.queue.eventually("four deliveries", full).await?;
+    tokio::time::sleep(QUIET).await;
+    ensure_eq!(taken(), 4, "deliveries while none is settled");
+    app.probe.pass(ids.len());
+    app.until_acked(&record, ids.len()).await?;
+    app.stop(running).await?;
+    ensure!(
+        record.most_outstanding() <= 4,
+        "{} deliveries were unsettled at a time",
+        record.most_outstanding()
+    );
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("slow", 8);
+    app.publish(&ids).await?;
+    let (source, record) = app.recorded();
+    let grace = if with_grace {
+        R::PATIENCE
+    } else {
+        Duration::ZERO
+    };
+    let running = inbox(&app.ledger.pool, source, &app.probe);
+    let running = Running::start(running.prefetch(8).grace(grace)).await?;
+    // One is done, another one in work, the others wait.
+    app.probe.pass(1);
+    app.until_acked(&record, 1).await?;
+    let in_work = async || {
+        let entered = ids.iter().filter(|id| app.probe.entered(id) > 0);
+        Ok(entered.count() >= 2)
+    };
+    app.queue
+        .eventually("a second one in its handler", in_work)
+        .await?;
+    let stopping = tokio::spawn(running.stop(app.queue.patience()));
+    if with_grace {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        app.probe.pass(1);
+    }
+    let stopped = stopping.await??;
+    let done = if with_grace { 2 } else { 1 };
+    ensure_eq!(stopped.cut_off, 2 - done, "handlers that were cut off");
+    ensure_eq!(
+        app.ledger.rows().await?,
+        i64::try_from(done)?,
+        "rows at the end of the first inbox"
+    );
+    ensure_eq!(record.acks().len(), done, "acks of the first inbox");
+    app.probe.pass(ids.len());
+    let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
+    app.finish(&ids).await
+}
+
+pub(super) async fn fan_out<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = ["m-1", "torn-2", "m-3", "later-4"];
+    app.publish(ids).await?;
+    let (source, record) = app.recorded();
+    let running = inbox(&app.ledger.pool, source, &app.probe);
+    let running = Running::start(with_notifications(running)).await?;
+    app.until_billed(2 * ids.len()).await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    for id in ids {
+        let acks = record.acks();
+        let acks = acks.iter().filter(|(acked, _)| acked == id).count();
+        ensure_eq!(acks, 1, "acks of `{id}` for both consumers");
+    }
+    app.ensure_billed_once(ids).await?;
+    app.ledger.ensure_billed_by("notifications", ids).await
+}
+
+pub(super) async fn odd_ids<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let long = "x".repeat(255);
+    let odd = [
+        "m-1",
+        "M-1",
+        "m-1.",
+        "m 1",
+        "grüße-☃",
+        "a'b\"c\\d",
+        "%00",
+        "--",
+        "0",
+        "{\"id\":1}",
+        &long,
+    ];
+    let mut messages = orders(odd);
+    // Of different payloads: not every broker carries blank ids, and without one the payload tells them apart.
+    let anonymous = |amount: u32| {
+        Envelope::new(format!(r#"{{"account":"acc-1","amount":{amount}}}"#))
+            .message_type("OrderPlaced")
+    };
+    messages.insert(3, anonymous(7));
+    messages.push(anonymous(8).id(""));
+    messages.push(anonymous(9).id("   "));
+    app.queue.rig.publish(&messages).await?;
+    let (running, record) = app.run().await?;
+    let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
+    app.queue
+        .eventually("dead letters of what has no id", kept)
+        .await?;
+    app.until_billed(odd.len()).await?;
+    app.until_acked(&record, messages.len()).await?;
+    app.stop(running).await?;
+    ensure_eq!(
+        app.ledger.dead_letters().await?,
+        ["invalid_id", "invalid_id", "invalid_id"],
+        "dead letters"
+    );
+    app.ensure_billed_once(odd).await
+}
+
+pub(super) async fn two_inboxes<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("m", 200);
+    let (one, first) = app.run().await?;
+    let (other, second) = app.run().await?;
+    app.publish(&ids).await?;
+    // The producer repeats itself.
+    app.publish(ids[50..150].to_vec()).await?;
+    app.until_billed(ids.len()).await?;
+    let all = async || Ok(first.acks().len() + second.acks().len() >= ids.len() + 100);
+    app.queue.eventually("all acks", all).await?;
+    app.stop(one).await?;
+    app.stop(other).await?;
+    app.ensure_billed_once(ids).await
+}
+
+pub(super) async fn ten_thousand<R: Rig>() -> Checked {
+    const ALL: usize = 10_000;
+    const DUPLICATES: usize = 3_000;
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("m", ALL - DUPLICATES);
+    let mut messages = orders(&ids);
+    let mut random = fastrand::Rng::with_seed(30);
+    for _ in 0..DUPLICATES {
+        let copy = messages[random.usize(..messages.len())].clone();
+        let place = random.usize(..=messages.len());
+        messages.insert(place, copy);
+    }
+    app.queue.rig.publish(&messages).await?;
+    let (source, record) = app.recorded();
+    let inbox = inbox(&app.ledger.pool, source, &app.probe).messages_per_transaction(16);
+    let running = Running::start(inbox.prefetch(64)).await?;
+    let mut acks = 0;
+    // As long as it goes on; how fast is not asked here.
+    while acks < ALL {
+        let before = acks;
+        let more = async || Ok(record.acks().len() > before);
+        let what = format!("another ack after {before} of {ALL}");
+        app.queue.eventually(&what, more).await?;
+        // Counting copies the record, so it is done seldom.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        acks = record.acks().len();
+    }
+    app.stop(running).await?;
+    app.ensure_billed_once(ids).await
+}

@@ -1,0 +1,244 @@
+//! Runs cases against a rig and reports the outcomes.
+
+use std::fmt;
+use std::io::Write as _;
+
+use inbox_core::BoxError;
+
+use super::catalog::Case;
+use super::ensure::Checked;
+use super::process::{self, new_runtime};
+use super::rig::{Ability, Rig, Setup};
+use super::{adapter_cases, crash_cases, inbox_cases};
+
+impl Case {
+    /// Why it does not apply; `None`: it does.
+    async fn exemption<R: Rig>(self) -> Result<Option<String>, BoxError> {
+        let needed = match self {
+            Self::Lease | Self::Window => Some(Ability::ShortWindow),
+            Self::Killed | Self::Processes | Self::FourProcesses => Some(Ability::Processes),
+            Self::Cut => Some(Ability::Cut),
+            Self::Restart => Some(Ability::Restart),
+            Self::Crash => Some(Ability::Crash),
+            _ => None,
+        };
+        if let Some(reason) = needed.and_then(R::lacks) {
+            return Ok(Some(reason.to_owned()));
+        }
+        let capabilities = match self {
+            Self::Lease | Self::Window => R::capabilities(Setup::ShortWindow).await?,
+            Self::Delayed | Self::Counted => R::capabilities(Setup::Shared).await?,
+            _ => return Ok(None),
+        };
+        let missing = match self {
+            Self::Delayed if capabilities.longest_delay.is_none() => "no native delays",
+            Self::Counted if !capabilities.counts_deliveries => "no counter of deliveries",
+            Self::Lease if capabilities.lease.is_none() => "no lease that the adapter extends",
+            Self::Window if capabilities.settle_window.is_none() => "no settle window",
+            _ => return Ok(None),
+        };
+        Ok(Some(format!("its source states {missing}")))
+    }
+
+    async fn run<R: Rig>(self, entry: &str) -> Checked {
+        match self {
+            Self::Unchanged => adapter_cases::arrives_unchanged::<R>().await,
+            Self::Unsettled => adapter_cases::unsettled_comes_again::<R>().await,
+            Self::AnyOrder => adapter_cases::any_order::<R>().await,
+            Self::SettledOnce => adapter_cases::settled_once::<R>().await,
+            Self::StaleTokens => adapter_cases::stale_tokens::<R>().await,
+            Self::HandedBack => adapter_cases::handed_back::<R>().await,
+            Self::Delayed => adapter_cases::handed_back_with_a_delay::<R>().await,
+            Self::Counted => adapter_cases::counted::<R>().await,
+            Self::Prefetch => adapter_cases::within_the_prefetch::<R>().await,
+            Self::DroppedWaits => adapter_cases::dropped_waits::<R>().await,
+            Self::Stopped => adapter_cases::stopped::<R>().await,
+            Self::Lease => adapter_cases::kept_beyond_its_lease::<R>().await,
+            Self::AckAfterCommit => inbox_cases::ack_after_commit::<R>().await,
+            Self::LostAck => crash_cases::lost_ack::<R>().await,
+            Self::SuddenEnd => crash_cases::sudden_end::<R>().await,
+            Self::Killed => crash_cases::killed::<R>(entry).await,
+            Self::Processes => crash_cases::processes_share::<R>(entry, 2).await,
+            Self::FourProcesses => crash_cases::processes_share::<R>(entry, 4).await,
+            Self::Window => crash_cases::beyond_the_window::<R>().await,
+            Self::Retried => inbox_cases::retried::<R>().await,
+            Self::Poison => inbox_cases::poison::<R>().await,
+            Self::BackPressure => inbox_cases::back_pressure::<R>().await,
+            Self::Grace => inbox_cases::shut_down::<R>(true).await,
+            Self::NoGrace => inbox_cases::shut_down::<R>(false).await,
+            Self::Cut => crash_cases::cut::<R>().await,
+            Self::Restart => crash_cases::broker_ends::<R>(true).await,
+            Self::Crash => crash_cases::broker_ends::<R>(false).await,
+            Self::FanOut => inbox_cases::fan_out::<R>().await,
+            Self::OddIds => inbox_cases::odd_ids::<R>().await,
+            Self::TwoInboxes => inbox_cases::two_inboxes::<R>().await,
+            Self::TenThousand => inbox_cases::ten_thousand::<R>().await,
+        }
+    }
+}
+
+/// What became of a case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The adapter does what it promises.
+    Passed,
+    /// There is nothing to prove here, for this reason.
+    DoesNotApply(String),
+    /// It does not.
+    Failed(String),
+}
+
+/// What became of each case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The messaging system.
+    pub system: String,
+    /// The cases, in their order.
+    pub outcomes: Vec<(Case, Outcome)>,
+}
+
+impl Report {
+    /// Whether no case failed.
+    #[must_use]
+    pub fn is_passed(&self) -> bool {
+        let failed = |(_, outcome): &(Case, Outcome)| matches!(outcome, Outcome::Failed(_));
+        !self.outcomes.iter().any(failed)
+    }
+}
+
+/// A table in Markdown.
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "| case | {} |\n|---|---|", self.system)?;
+        for (case, outcome) in &self.outcomes {
+            match outcome {
+                Outcome::Passed => writeln!(f, "| {} | passed |", case.name())?,
+                Outcome::DoesNotApply(why) => {
+                    writeln!(f, "| {} | does not apply: {why} |", case.name())?;
+                }
+                Outcome::Failed(why) => writeln!(f, "| {} | FAILED: {why} |", case.name())?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs one case. `entry` is the path of the module in which [`suite!`] stands (`module_path!()`): processes of their own
+/// begin at its test `consumer_process`.
+///
+/// Makes a tokio runtime of its own, and must not be called within one.
+#[must_use]
+pub fn run<R: Rig>(case: Case, entry: &str) -> Outcome {
+    let runtime = match new_runtime() {
+        Ok(runtime) => runtime,
+        Err(error) => return Outcome::Failed(format!("no runtime: {error}")),
+    };
+    let outcome = runtime.block_on(async {
+        match case.exemption::<R>().await {
+            Err(error) => Outcome::Failed(error.to_string()),
+            Ok(Some(why)) => Outcome::DoesNotApply(why),
+            Ok(None) => match case.run::<R>(entry).await {
+                Ok(()) => Outcome::Passed,
+                Err(error) => Outcome::Failed(with_causes(&*error)),
+            },
+        }
+    });
+    // A failed case leaves behind what may never end.
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Runs every case, one after another. `entry` as for [`run`].
+#[must_use]
+pub fn run_all<R: Rig>(entry: &str) -> Report {
+    let outcomes = Case::ALL.iter().map(|case| (*case, run::<R>(*case, entry)));
+    Report {
+        system: name_of::<R>(),
+        outcomes: outcomes.collect(),
+    }
+}
+
+/// The rig's own name, without its path.
+fn name_of<R>() -> String {
+    std::any::type_name::<R>()
+        .split_inclusive(['<', ',', ' '])
+        .filter_map(|part| part.rsplit("::").next())
+        .collect()
+}
+
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |error| error.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+/// Says a line where no test program keeps it to itself.
+fn print_uncaptured(line: &str) {
+    let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
+}
+
+/// The body of a test of [`suite!`].
+///
+/// # Panics
+///
+/// When the case fails.
+#[doc(hidden)]
+#[track_caller]
+pub fn test<R: Rig>(case: Case, entry: &str) {
+    match run::<R>(case, entry) {
+        Outcome::Passed => {}
+        Outcome::DoesNotApply(why) => {
+            print_uncaptured(&format!(
+                "{}: {} does not apply: {why}",
+                name_of::<R>(),
+                case.name()
+            ));
+        }
+        Outcome::Failed(why) => panic!("{}: {}: {why}", name_of::<R>(), case.name()),
+    }
+}
+
+/// The body of the test `which_cases_apply` of [`suite!`].
+///
+/// # Panics
+///
+/// When the rig cannot be asked.
+#[doc(hidden)]
+pub fn list_cases<R: Rig>() {
+    let table = new_runtime().map_err(BoxError::from).and_then(|runtime| {
+        runtime.block_on(async {
+            let mut table = String::new();
+            for case in Case::ALL {
+                let applies = match case.exemption::<R>().await? {
+                    None => "applies".to_owned(),
+                    Some(why) => format!("does not apply: {why}"),
+                };
+                table.push_str(&format!("| {} | {applies} |\n", case.name()));
+            }
+            if let Some(why) = R::lacks(Ability::Count) {
+                table.push_str(&format!("What the broker has left is not counted: {why}\n"));
+            }
+            Ok(table)
+        })
+    });
+    match table {
+        Ok(table) => print_uncaptured(&format!(
+            "| case | {} |\n|---|---|\n{table}",
+            name_of::<R>()
+        )),
+        Err(error) => panic!("{}: {error}", name_of::<R>()),
+    }
+}
+
+/// The body of the test `consumer_process` of [`suite!`].
+///
+/// # Panics
+///
+/// When the process cannot consume.
+#[doc(hidden)]
+pub fn consumer_process<R: Rig>() {
+    if let Err(error) = process::consume::<R>() {
+        panic!("{}: {}", name_of::<R>(), with_causes(&*error));
+    }
+}
