@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The most that counts between two looks.
+/// The most time that counts between two checks.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How long a test waits for what has to happen: time in which it could look.
+/// A time limit for tests.
 ///
-/// Where the machine itself stands still (a suspended laptop, a virtual machine on a crowded host), any deadline is over at
-/// once, and whoever waits at that moment fails. Here such a pause counts one second.
+/// When the machine stands still (a suspended laptop, a crowded host), an ordinary deadline expires and fails the test.
+/// Here such a pause counts as one second.
 #[derive(Debug)]
 pub struct Patience {
     left: Duration,
@@ -19,7 +19,7 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// So much of it, from now on.
+    /// Starts a limit of `time`.
     #[must_use]
     pub fn new(time: Duration) -> Self {
         Self {
@@ -28,7 +28,7 @@ impl Patience {
         }
     }
 
-    /// Whether some is left: to be asked whenever the condition was looked at, at least once a second.
+    /// Whether time is left. Call it at least once a second.
     pub fn is_left(&mut self) -> bool {
         let now = Instant::now();
         self.left = self.left.saturating_sub((now - self.last_look).min(LOOK));
@@ -36,7 +36,7 @@ impl Patience {
         !self.left.is_zero()
     }
 
-    /// What `future` answers, unless the patience ends before; then it is dropped.
+    /// The future's output, or `None` if the time runs out first.
     pub async fn wait_for<F: Future>(mut self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {

@@ -1,4 +1,4 @@
-//! A source that writes down what goes through it.
+//! A wrapper that records a source's deliveries and settles.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -17,7 +17,7 @@ use super::Step;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Event {
-    /// The runtime tried to open it; whether that worked.
+    /// The runtime tried to open the source; `true` if it succeeded.
     Opened(bool),
     /// A delivery was taken.
     Delivered {
@@ -33,17 +33,17 @@ pub enum Event {
         /// The message.
         id: String,
     },
-    /// Settles of these messages are asked for; the broker may replace their deliveries before it answers.
+    /// These messages are being settled. The broker may deliver others before it answers.
     Settling(Vec<String>),
     /// A delivery was settled.
     Settled {
         /// The message.
         id: String,
-        /// What was asked.
+        /// The requested verdict.
         verdict: Verdict,
         /// When it was asked.
         at: Instant,
-        /// Whether the assignment took it.
+        /// Whether it succeeded.
         done: bool,
     },
 }
@@ -78,7 +78,7 @@ impl Record {
         self.lock().clone()
     }
 
-    /// Tries to open the source, and how many of them worked.
+    /// The attempts to open the source, and how many succeeded.
     #[must_use]
     pub fn opened(&self) -> (usize, usize) {
         let events = self.lock();
@@ -100,7 +100,7 @@ impl Record {
             .count()
     }
 
-    /// How many deliveries had the broker's flag of an earlier one.
+    /// How many deliveries the broker flagged as redelivered.
     #[must_use]
     pub fn redelivered(&self) -> usize {
         let is_redelivery =
@@ -108,7 +108,7 @@ impl Record {
         self.lock().iter().filter(is_redelivery).count()
     }
 
-    /// The messages whose acks the assignment took, in order, and when.
+    /// The successful acks, in order: message id and time.
     #[must_use]
     pub fn acks(&self) -> Vec<(String, Instant)> {
         self.lock()

@@ -1,4 +1,4 @@
-//! The adapter alone: a source, its deliveries, its settles.
+//! Cases that drive the adapter directly, without an inbox.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,6 @@ fn ids(taken: &[Taken]) -> Vec<&str> {
     taken.iter().map(|one| one.id.as_str()).collect()
 }
 
-/// The delivery of this message.
 fn pick(taken: &mut Vec<Taken>, id: &str) -> Result<Taken, BoxError> {
     let position = taken.iter().position(|one| one.id == id);
     let position = position.ok_or_else(|| format!("`{id}` was not delivered"))?;
@@ -155,7 +154,6 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-/// Takes what else comes.
 async fn drain(opened: &mut Opened) -> Result<Vec<Taken>, BoxError> {
     let mut rest = Vec::new();
     while let Some(taken) = opened.next_within(QUIET).await? {
@@ -175,8 +173,7 @@ pub(super) async fn settled_once<R: Rig>() -> Checked {
     let one = pick(&mut taken, "m-1")?;
     let number = one.delivery.token.number();
     first.ack(one).await?;
-    // The type forbids it; an adapter that is asked all the same must not settle anything else for it. The answer is its
-    // own affair: nothing is left to do.
+    // The type prevents a second settle. A forged one may get any answer, but must not settle another delivery.
     for verdict in [Verdict::Ack, AT_ONCE] {
         let _ = first
             .settle(vec![(SettleToken::new(number), verdict)])
@@ -224,8 +221,7 @@ pub(super) async fn stale_tokens<R: Rig>() -> Checked {
         .collect();
     drop((two, first));
 
-    // Two are unsettled here, whose numbers may be anything but those of the first assignment, unless they name the same
-    // messages.
+    // The first assignment's tokens must not ack the two that are unsettled here.
     let mut second = queue.open(2).await?;
     let left: Vec<&str> = left.into_iter().collect();
     let again = second.take_ids(&left).await?;
@@ -272,7 +268,7 @@ pub(super) async fn handed_back<R: Rig>() -> Checked {
     {
         answer.map_err(|error| format!("`{what}`: {error}"))?;
     }
-    // Where a log goes on only with the next assignment, it comes with that.
+    // A log may redeliver only to the next assignment.
     drop((taken, first));
     let mut second = queue.open(3).await?;
     let again = second.take_ids(&["m-1", "m-2"]).await?;
@@ -305,7 +301,7 @@ pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
     let again = opened.next().await?;
     let waited = before.elapsed();
     ensure_eq!(again.id.as_str(), "m-1", "what comes after the delay");
-    // A broker's clock counts in its own steps.
+    // Allows for the resolution of the broker's clock.
     ensure!(
         waited + Duration::from_millis(50) >= delay,
         "it came after {waited:?}, and the delay was {delay:?}"

@@ -1,4 +1,4 @@
-//! The list of cases, which becomes an enum here and a test for each where an adapter is proven.
+//! The list of cases, from which both the enum and each adapter's tests are generated.
 
 /// Gives the list to another macro: `Variant test_name "what it proves";` for each case, behind the arguments in brackets.
 #[doc(hidden)]

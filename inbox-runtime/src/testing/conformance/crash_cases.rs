@@ -42,7 +42,7 @@ pub(super) async fn lost_ack<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-/// How many rows a message has after an end at this step.
+/// The ledger's rows after a crash at this step.
 fn rows_after(step: Step) -> i64 {
     i64::from(matches!(step, Step::AfterCommit | Step::BeforeAck))
 }
@@ -81,7 +81,7 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
         if let Some(sender) = sender {
             let _ = sender.send(());
         }
-        // Until the runtime is gone; what unwinds from here on leads nowhere.
+        // Blocks until the runtime is shut down, so that nothing more can happen.
         let _ = end.lock().unwrap_or_else(PoisonError::into_inner).recv();
         std::panic::resume_unwind(Box::new("the end of the process"));
     };
@@ -135,8 +135,7 @@ async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
     app.finish(&ids).await
 }
 
-/// Messages are published until each process has billed some of them, however late it came: what is proven is that
-/// everyone takes part, and not that the broker is fair.
+/// Publishes until each process has billed something: all must take part, but the broker need not be fair.
 pub(super) async fn processes_share<R: Rig>(entry: &str, processes: usize) -> Checked {
     const WAVE: usize = 100;
     let app = Fixture::<R>::new(Setup::SharedLoad).await?;

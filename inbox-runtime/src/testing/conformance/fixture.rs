@@ -10,7 +10,6 @@ use super::rig::{Ability, Rig, Setup};
 use crate::testing::patience::Patience;
 use crate::testing::recorded::{Event, Record, Recorded};
 
-/// A queue, a ledger, and the handlers' scene.
 pub(super) struct Fixture<R> {
     pub(super) queue: Queue<R>,
     pub(super) ledger: Ledger,
@@ -50,7 +49,7 @@ impl<R: Rig> Fixture<R> {
         loop {
             let (running, record) = self.run().await?;
             self.until_billed(ids.len()).await?;
-            // What is billed already may come again, and nobody knows when.
+            // A billed message may still be redelivered.
             tokio::time::sleep(QUIET).await;
             let each = async || Ok(is_all_acked(&record));
             self.queue.eventually("the ack of each", each).await?;

@@ -14,13 +14,12 @@ use tokio::task::JoinHandle;
 use crate::testing::patience::Patience;
 use crate::{Inbox, InboxBuilder, RetryPolicy, Stopped};
 
-/// The attempts of a message.
 const ATTEMPTS: u32 = 4;
 
 /// Longer than any restart of a broker, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
-/// What the handlers saw, and how they are to behave. Messages say it in their ids: see [`Bill`].
+/// Records the handler's calls and releases slow messages. A message's id selects the behaviour: see [`Bill`].
 #[derive(Debug, Clone)]
 pub(super) struct Probe(Arc<State>);
 

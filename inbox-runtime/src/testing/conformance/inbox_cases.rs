@@ -246,7 +246,7 @@ pub(super) async fn ten_thousand<R: Rig>() -> Checked {
     let inbox = inbox(&app.ledger.pool, source, &app.probe).messages_per_transaction(16);
     let running = Running::start(inbox.prefetch(64)).await?;
     let mut acks = 0;
-    // As long as it goes on; how fast is not asked here.
+    // Only progress is required, not speed.
     while acks < ALL {
         let before = acks;
         let more = async || Ok(record.acks().len() > before);

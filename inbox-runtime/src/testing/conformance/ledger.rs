@@ -9,7 +9,6 @@ use inbox_core::BoxError;
 use sqlx::SqlitePool;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 
-/// The business of a case: a SQLite file with the rows that its handlers wrote.
 #[derive(Debug)]
 pub(super) struct Ledger {
     pub(super) pool: SqlitePool,
@@ -17,7 +16,7 @@ pub(super) struct Ledger {
     _folder: Folder,
 }
 
-/// Deleted with this.
+/// Deleted on drop.
 #[derive(Debug)]
 struct Folder(PathBuf);
 
@@ -116,7 +115,7 @@ impl Ledger {
     }
 }
 
-/// What is wrong first, in words.
+/// Describes the first difference.
 fn difference(found: &BTreeMap<String, i64>, expected: &BTreeMap<String, i64>) -> Option<String> {
     let missing: Vec<_> = expected
         .keys()

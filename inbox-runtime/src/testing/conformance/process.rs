@@ -12,7 +12,7 @@ use super::ledger;
 use super::rig::Rig;
 use crate::testing::{Patience, Step};
 
-/// Says to a test program that it is such a process, and what it consumes.
+/// The environment variable that turns the test program into a consumer.
 const TASK: &str = "INBOX_CONFORMANCE_CONSUMER";
 
 const REACHED: &str = "inbox conformance: reached";
@@ -20,7 +20,7 @@ const REACHED: &str = "inbox conformance: reached";
 /// The name of the test that the macro makes for it.
 const ENTRY: &str = "consumer_process";
 
-/// A running process; killed with this.
+/// Killed on drop.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
@@ -35,7 +35,7 @@ impl Process {
         ledger: &Path,
         step: Option<Step>,
     ) -> Result<Self, BoxError> {
-        // Without the name of the crate, as the test program says it.
+        // Test names omit the crate.
         let module = entry.split_once("::").map(|(_, module)| module);
         let test = module.map_or_else(|| ENTRY.to_owned(), |module| format!("{module}::{ENTRY}"));
         let step = step.and_then(|step| Step::ALL.iter().position(|other| *other == step));
@@ -60,7 +60,7 @@ impl Process {
         let reading = tokio::task::spawn_blocking(move || {
             let mut said = Vec::new();
             for line in output.lines().map_while(Result::ok) {
-                // What the test program says stands in front of it on the line.
+                // The test harness prints on the same line.
                 if line.ends_with(REACHED) {
                     return Ok(());
                 }
@@ -83,7 +83,7 @@ impl Process {
         Ok(self)
     }
 
-    /// As the rows have it that it wrote.
+    /// As in the ledger's column `process`.
     pub(super) fn id(&self) -> i64 {
         self.child.id().into()
     }
@@ -102,7 +102,7 @@ impl Drop for Process {
     }
 }
 
-/// What the process does; returns at once in a test program that is none.
+/// The child's main function. Returns at once in an ordinary test run.
 pub(super) fn consume<R: Rig>() -> Result<(), BoxError> {
     let Ok(task) = std::env::var(TASK) else {
         return Ok(());

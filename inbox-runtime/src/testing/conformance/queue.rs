@@ -13,13 +13,12 @@ use inbox_core::{
 use super::rig::{Ability, Rig, Setup};
 use crate::testing::patience::Patience;
 
-/// How often a condition is looked at.
+/// The polling interval.
 const PACE: Duration = Duration::from_millis(20);
 
-/// How long nothing has to come for "nothing comes". Too short on a slow machine, it finds less and fails nothing.
+/// The silence that counts as "nothing comes". On a slow machine it may miss a fault, but never invents one.
 pub(super) const QUIET: Duration = Duration::from_millis(700);
 
-/// A case's queue.
 #[derive(Debug)]
 pub(super) struct Queue<R> {
     pub(super) rig: R,
@@ -41,7 +40,7 @@ impl<R: Rig> Queue<R> {
     pub(super) fn patience(&self) -> Duration {
         let capabilities = self.capabilities();
         let left_behind = capabilities.lease.or(capabilities.settle_window);
-        // A window of half an hour is not what anybody waits for here.
+        // No case waits out a window of half an hour.
         let left_behind = left_behind.filter(|time| *time < 5 * R::PATIENCE);
         R::PATIENCE + left_behind.unwrap_or_default()
     }

@@ -17,7 +17,7 @@ pub trait Rig: Sized + Send + Sync + 'static {
     /// How long a case waits for something that has to happen.
     const PATIENCE: Duration = Duration::from_secs(60);
 
-    /// Why there is nothing like `ability` here; `None`: there is. The reason is a sentence for the report.
+    /// Why this rig lacks `ability`, as a sentence for the report; `None` if it has it.
     fn lacks(ability: Ability) -> Option<&'static str>;
 
     /// Makes an empty queue, one that nobody else uses.
@@ -114,8 +114,6 @@ pub enum Setup {
     SharedLoad,
     /// One that only this case uses, because it stops or kills it.
     OwnBroker,
-    /// One that takes deliveries away as early as it can be told to, from whoever neither settles nor extends them. What
-    /// [`Capabilities::lease`] or
-    /// [`settle_window`](Capabilities::settle_window) of the source says is what it does.
+    /// One with the shortest practical lease or settle window, which the source states in its [`Capabilities`].
     ShortWindow,
 }

@@ -77,7 +77,7 @@ impl Case {
     }
 }
 
-/// What became of a case.
+/// The outcome of a case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -85,11 +85,11 @@ pub enum Outcome {
     Passed,
     /// There is nothing to prove here, for this reason.
     DoesNotApply(String),
-    /// It does not.
+    /// The case failed, for this reason.
     Failed(String),
 }
 
-/// What became of each case.
+/// The outcomes of all cases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
@@ -145,7 +145,7 @@ pub fn run<R: Rig>(case: Case, entry: &str) -> Outcome {
             },
         }
     });
-    // A failed case leaves behind what may never end.
+    // A failed case may leave tasks that never end.
     runtime.shutdown_background();
     outcome
 }
@@ -173,7 +173,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// Says a line where no test program keeps it to itself.
+/// The test harness would capture `eprintln!`.
 fn print_uncaptured(line: &str) {
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
 }
