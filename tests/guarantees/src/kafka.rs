@@ -13,7 +13,8 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::{environment, eventually, unique};
+use crate::environment::{environment, unique};
+use crate::waiting::eventually;
 
 /// How long the broker may take to answer.
 const LIMIT: Duration = Duration::from_secs(30);

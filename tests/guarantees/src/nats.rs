@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::{environment, eventually, unique};
+use crate::environment::{environment, unique};
+use crate::waiting::eventually;
 
 /// How long the streams of the tests keep a message: less than the retention of an inbox.
 const MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);

@@ -14,13 +14,15 @@ use std::time::Duration;
 
 use sqlx::pool::PoolOptions;
 use sqlx::sqlite::SqliteConnection;
-use sqlx::{Connection, Executor as _, Pool};
+use sqlx::{Connection, Executor as _, MySql, Pool, Postgres, Sqlite};
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
-use crate::proxy::FaultProxy;
+use crate::database::{Sandbox, TestDatabase};
+use crate::environment::unique;
+use crate::proxy::{FaultProxy, Proxied as _};
 use crate::servers::OwnServer;
-use crate::{Sandbox, TestDatabase, eventually};
+use crate::waiting::eventually;
 
 /// A database that one test takes away from its inbox.
 #[derive(Debug)]
@@ -52,7 +54,63 @@ pub enum Host {
     },
 }
 
-impl<Db: TestDatabase> OwnDatabase<Db> {
+/// A database that can be had on a [`Host`].
+pub trait Hosted: TestDatabase {
+    /// An empty one on a server of its own, or in a folder of its own.
+    fn alone(connections: u32) -> impl Future<Output = (Host, Sandbox<Self>)> + Send;
+
+    /// An empty one on the shared server, and how it is reached through a proxy; SQLite: in a folder of its own.
+    fn behind_a_proxy(
+        connections: u32,
+    ) -> impl Future<Output = (Host, Sandbox<Self>, OptionsOf<Self>)> + Send;
+}
+
+impl Hosted for Postgres {
+    async fn alone(connections: u32) -> (Host, Sandbox<Self>) {
+        let server = block_in_place(|| OwnServer::start("postgres"));
+        let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
+        let sandbox = Sandbox::on_server(&admin, &app, connections).await;
+        (Host::Server(server), sandbox)
+    }
+
+    async fn behind_a_proxy(connections: u32) -> (Host, Sandbox<Self>, OptionsOf<Self>) {
+        let sandbox = Self::fresh(connections).await;
+        let (proxy, options) = Self::proxy_to(&sandbox).await;
+        (Host::Proxy(proxy), sandbox, options)
+    }
+}
+
+impl Hosted for MySql {
+    async fn alone(connections: u32) -> (Host, Sandbox<Self>) {
+        let server = block_in_place(|| OwnServer::start("mysql"));
+        let sandbox = Sandbox::on_mysql_server(&server.url("MYSQL_URL"), connections).await;
+        (Host::Server(server), sandbox)
+    }
+
+    async fn behind_a_proxy(connections: u32) -> (Host, Sandbox<Self>, OptionsOf<Self>) {
+        let sandbox = Self::fresh(connections).await;
+        let (proxy, options) = Self::proxy_to(&sandbox).await;
+        (Host::Proxy(proxy), sandbox, options)
+    }
+}
+
+impl Hosted for Sqlite {
+    async fn alone(connections: u32) -> (Host, Sandbox<Self>) {
+        let around = std::env::temp_dir().join(unique("inbox"));
+        let folder = around.join("volume");
+        let sandbox = Sandbox::in_folder(&folder, around, connections).await;
+        let writer = Mutex::default();
+        (Host::Folder { folder, writer }, sandbox)
+    }
+
+    async fn behind_a_proxy(connections: u32) -> (Host, Sandbox<Self>, OptionsOf<Self>) {
+        let (host, sandbox) = Self::alone(connections).await;
+        let options = Clone::clone(&*sandbox.pool.connect_options());
+        (host, sandbox, options)
+    }
+}
+
+impl<Db: Hosted> OwnDatabase<Db> {
     /// One on a server of its own, with the ledger and the inbox tables, and a pool of `connections` for the test.
     pub async fn start(connections: u32) -> Self {
         let (host, sandbox) = Db::alone(connections).await;
@@ -75,7 +133,9 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
             pools: std::sync::Mutex::default(),
         }
     }
+}
 
+impl<Db: TestDatabase> OwnDatabase<Db> {
     /// A pool for the inbox, which an outage leaves without a connection; the test's own would hide the outage from it.
     #[must_use]
     pub fn pool(&self, connections: u32) -> Pool<Db> {

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::{Sandbox, TestDatabase};
+use crate::database::{Sandbox, TestDatabase};
 
 /// COMMIT at the end of a simple query, and as its completion tag has it.
 const COMMIT: &[u8] = b"COMMIT\0";

@@ -11,7 +11,8 @@ use lapin::{Connection, ConnectionProperties};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{environment, eventually, unique};
+use crate::environment::{environment, unique};
+use crate::waiting::eventually;
 
 /// After this time without a consumer the server removes a queue of the tests.
 const EXPIRES_MS: i32 = 10 * 60 * 1000;

@@ -12,7 +12,9 @@ use inbox_runtime::{
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
 
 use crate::dispatch::Serve as _;
-use crate::{Running, all_acked, order};
+use crate::orders::order;
+use crate::running::Running;
+use crate::waiting::all_acked;
 
 /// One thing that a handler does after it has billed its message.
 #[derive(Debug, Clone)]

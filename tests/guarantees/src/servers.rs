@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::{environment, unique};
+use crate::environment::{environment, unique};
 
 /// A server of one test; killed and deleted with this, unless it was started for the test by somebody else.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use inbox_guarantees::child::{Orders, die, number, say};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::kafka::quick;
-use inbox_guarantees::{EventLog, OrderPlaced, bill, mysql_pool, on_each_database, sqlite_pool};
+use inbox_guarantees::{OrderPlaced, bill, mysql_pool, on_each_database, sqlite_pool};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
@@ -161,7 +161,10 @@ fn listen() -> (oneshot::Receiver<()>, Go) {
 
 #[tokio::main(worker_threads = 8)]
 async fn main() -> Result<(), Failure> {
-    let _ = EventLog::of_process();
+    tracing_subscriber::fmt()
+        .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned()))
+        .with_writer(std::io::stderr)
+        .init();
     // SIGXFSZ: a file that may not grow is an error of whoever writes to it, and ends nobody.
     let _caught = signal(SignalKind::from_raw(25))?;
     let orders = std::env::args().nth(1).ok_or("orders as JSON, please")?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use inbox_core::Source;
 use inbox_guarantees::child::{Consumer, Orders};
 use inbox_guarantees::dispatch::Serve as _;
-use inbox_guarantees::outage::OwnDatabase;
+use inbox_guarantees::outage::{Hosted, OwnDatabase};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{
@@ -189,7 +189,7 @@ on_each_database! {
 }
 
 /// A server that can be made to let no COMMIT end.
-trait Stalling: TestDatabase {
+trait Stalling: Hosted {
     /// Answers the session that must stay open for it.
     fn stall(database: &OwnDatabase<Self>) -> impl Future<Output = PoolConnection<Self>> + Send;
 

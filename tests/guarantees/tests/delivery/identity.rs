@@ -398,9 +398,9 @@ on_each_database! {
         assert_ne!(notifications[0], billing[0]);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn another_payload_under_a_known_id_is_a_duplicate_and_told_as_an_error() {
-        let log = EventLog::of_process();
+        let (log, _guard) = EventLog::of_thread();
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction};
-use inbox_guarantees::outage::OwnDatabase;
+use inbox_guarantees::outage::{Hosted, OwnDatabase};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
@@ -905,7 +905,7 @@ where
 /// a handler that has the file open commits wherever that is: no outage takes its work away.
 async fn sooner_than_the_lease<H: Handler>(handler: H)
 where
-    H::Db: TestDatabase,
+    H::Db: Hosted,
 {
     let database = OwnDatabase::<H::Db>::behind_a_proxy(6).await;
     let sandbox = &database.sandbox;

@@ -1,5 +1,4 @@
-//! A setting under which an ack proves less is told once at start-up. Alone in its process, because it reads
-//! all that was logged.
+//! A setting under which an ack proves less is logged once at start-up.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use inbox_guarantees::dispatch::Serve as _;
@@ -18,9 +17,9 @@ async fn charge(
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn starting_with_asynchronous_commit_warns_once_and_names_the_setting() {
-    let log = EventLog::of_process();
+    let (log, _guard) = EventLog::of_thread();
     let told = || {
         let text = log.text();
         let lines = text

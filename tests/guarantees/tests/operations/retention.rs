@@ -515,9 +515,9 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 11);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_purge_that_fails_backs_off_and_other_work_goes_on() {
-        let log = EventLog::of_process();
+        let (log, _guard) = EventLog::of_thread();
         let sandbox = Db::fresh(6).await;
         let text = unique("no_deletes");
         Db::run(&sandbox.pool, &Db::refuse(&text)).await;
@@ -712,9 +712,9 @@ async fn one_session_at_a_time_purges() {
 }
 
 /// C36: the index on the time, whatever the planner knows, also in a plan for any parameters.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn expired_rows_are_found_by_the_index_on_their_time() {
-    let log = EventLog::of_process();
+    let (log, _guard) = EventLog::of_thread();
     let mut sandbox = Postgres::fresh(6).await;
     // Nearly everything is expired: a sequential scan would find its first rows at once.
     claims(&sandbox.pool, "old", 30_000, "3000000 - n").await;

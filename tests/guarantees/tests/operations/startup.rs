@@ -645,9 +645,9 @@ mod mysql_only {
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn commits_that_a_crash_can_lose_are_told_at_the_start() {
-        let log = EventLog::of_process();
+        let (log, _guard) = EventLog::of_thread();
         let sandbox = MySql::fresh(5).await;
         let flush = "SELECT @@innodb_flush_log_at_trx_commit";
         let flush = MySql::number(&sandbox.pool, flush).await;

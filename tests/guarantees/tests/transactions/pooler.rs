@@ -105,9 +105,9 @@ async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
     assert_eq!(of_other.0, default);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
-    let log = EventLog::of_process();
+    let (log, _guard) = EventLog::of_thread();
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
     let old = "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) \

@@ -1,0 +1,11 @@
+//! A database of its own for each test.
+
+mod each;
+mod mysql;
+mod postgres;
+mod sandbox;
+mod sqlite;
+
+pub use mysql::mysql_pool;
+pub use sandbox::{Sandbox, TestDatabase, with_placeholders, workers};
+pub use sqlite::sqlite_pool;

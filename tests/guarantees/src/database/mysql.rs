@@ -1,0 +1,143 @@
+//! A test's database on MariaDB.
+
+use std::time::Duration;
+
+use inbox_runtime::testing::Patience;
+use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlRow};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, MySql, Pool, Row as _};
+
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use crate::environment::{environment, unique};
+use crate::waiting::{LIMIT, eventually};
+
+impl Sandbox<MySql> {
+    /// An empty database on the server with this address.
+    ///
+    /// # Panics
+    ///
+    /// When the server does not make it.
+    pub async fn on_mysql_server(address: &str, connections: u32) -> Self {
+        let server: MySqlConnectOptions = address.parse().expect("the server's address is none");
+        let name = unique("t");
+        let create = format!("CREATE DATABASE {name}");
+        let mut conn = server.connect().await.expect("MariaDB does not answer");
+        conn.execute(sqlx::raw_sql(AssertSqlSafe(create)))
+            .await
+            .expect("no test database");
+        let options = server.database(&name);
+        let url = options.to_url_lossy().to_string();
+        let pool = mysql_pool(options, connections).await;
+        let ledger = "CREATE TABLE ledger (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, \
+                      account VARCHAR(255) NOT NULL, amount BIGINT NOT NULL, msg_id VARBINARY(255) NOT NULL);";
+        MySql::run(&pool, &format!("{ledger}{LEDGER}")).await;
+        inbox_runtime::migrate(&pool).await.expect("migrations");
+        Self {
+            pool,
+            url,
+            folder: TemporaryFolder(None),
+        }
+    }
+}
+
+/// A pool on a database of MariaDB.
+///
+/// # Panics
+///
+/// When the server does not answer.
+pub async fn mysql_pool(options: MySqlConnectOptions, connections: u32) -> Pool<MySql> {
+    MySqlPoolOptions::new()
+        .max_connections(connections)
+        .acquire_timeout(Duration::from_secs(5))
+        .connect_with(options)
+        .await
+        .expect("no connection to the test database")
+}
+
+impl TestDatabase for MySql {
+    const NUMBERS_PLACEHOLDERS: bool = false;
+    const REFUSES_ROLLBACK: bool = true;
+    const QUOTE: char = '`';
+
+    fn in_seconds(seconds: i64) -> String {
+        format!("UTC_TIMESTAMP(6) + INTERVAL {seconds} SECOND")
+    }
+
+    async fn fresh(connections: u32) -> Sandbox<Self> {
+        Sandbox::on_mysql_server(&environment("MYSQL_URL"), connections).await
+    }
+
+    same_on_each_database!();
+
+    async fn until_one_waits(pool: &Pool<Self>) {
+        // The server's own list of locks is a copy that gets old while one looks at it often. Nothing else takes as long.
+        let waiting = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() \
+                       AND ID <> CONNECTION_ID() AND INFO IS NOT NULL AND TIME_MS > 200";
+        eventually("a session waits for another", || async {
+            Self::number(pool, waiting).await > 0
+        })
+        .await;
+    }
+
+    async fn number(pool: &Pool<Self>, sql: &str) -> i64 {
+        let sql = format!("SELECT CAST(COALESCE(({sql}), 0) AS SIGNED)");
+        sqlx::query_scalar(AssertSqlSafe(sql.as_str()))
+            .fetch_one(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn texts(pool: &Pool<Self>, sql: &str) -> Vec<String> {
+        let texts = Self::bytes(pool, sql).await.into_iter();
+        texts
+            .map(|text| String::from_utf8(text).expect("no text"))
+            .collect()
+    }
+
+    async fn bytes(pool: &Pool<Self>, sql: &str) -> Vec<Vec<u8>> {
+        // As text of the protocol, whatever the type is.
+        let rows: Vec<MySqlRow> = pool
+            .fetch_all(sqlx::raw_sql(AssertSqlSafe(sql)))
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"));
+        rows.iter()
+            .map(|row| row.try_get_unchecked(0))
+            .collect::<Result<_, _>>()
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn assert_clean(pool: &Pool<Self>) {
+        let mut all = Vec::new();
+        for _ in 0..pool.size() {
+            let mut conn = pool.acquire().await.expect("a connection");
+            // Committed by itself outside a transaction.
+            conn.execute("UPDATE accounts SET balance = balance")
+                .await
+                .expect("a connection that can write");
+            let state: String = sqlx::query_scalar(
+                "SELECT CONCAT_WS(' ', @@in_transaction, @@autocommit, @@tx_read_only)",
+            )
+            .fetch_one(&mut *conn)
+            .await
+            .expect("the session's state");
+            assert_eq!(state, "0 ON OFF", "a pooled connection is in a transaction");
+            all.push(conn);
+        }
+        drop(all);
+        // An open transaction holds on to the tables that it has read or written. The server's own list of transactions
+        // is a copy that gets old while one looks at it often.
+        let mut conn = pool.acquire().await.expect("a connection");
+        let mut is_free = false;
+        let mut patience = Patience::new(LIMIT);
+        while !is_free {
+            assert!(patience.is_left(), "a transaction is open on the server");
+            is_free = conn
+                .execute(sqlx::raw_sql(
+                    "LOCK TABLES accounts WRITE, ledger WRITE, inbox_processed_messages WRITE, \
+                     inbox_attempts WRITE, inbox_dead_letters WRITE WAIT 1",
+                ))
+                .await
+                .is_ok();
+        }
+        conn.execute("UNLOCK TABLES").await.expect("free tables");
+    }
+}

@@ -1,0 +1,151 @@
+//! A test's database on PostgreSQL.
+
+use std::time::Duration;
+
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres};
+
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use crate::environment::{environment, unique};
+use crate::waiting::eventually;
+
+impl Sandbox<Postgres> {
+    /// An empty database on the server with these addresses.
+    ///
+    /// # Panics
+    ///
+    /// When the server does not make it.
+    pub async fn on_server(admin: &str, app: &str, connections: u32) -> Self {
+        let app: PgConnectOptions = app.parse().expect("the application's address is none");
+        let name = unique("t");
+        let create = format!("CREATE DATABASE {name} OWNER {}", app.get_username());
+        administer(admin, &create).await;
+        let options = app.database(&name);
+        let url = options.to_url_lossy().to_string();
+        let pool = PgPoolOptions::new()
+            .max_connections(connections)
+            .acquire_timeout(Duration::from_secs(5))
+            .connect_with(options)
+            .await
+            .expect("no connection to the test database");
+        let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
+                      account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
+        Postgres::run(&pool, &format!("{ledger}{LEDGER}")).await;
+        inbox_runtime::migrate(&pool).await.expect("migrations");
+        Self {
+            pool,
+            url,
+            folder: TemporaryFolder(None),
+        }
+    }
+
+    /// Sets a setting for every new session of this database, and replaces the pool.
+    ///
+    /// # Panics
+    ///
+    /// When the server does not take it.
+    pub async fn set(&mut self, setting: &str, value: &str) {
+        let options = PgConnectOptions::clone(&self.pool.connect_options());
+        let name = options.get_database().expect("a database of its own");
+        let alter = format!("ALTER DATABASE {name} SET {setting} = '{value}'");
+        administer(&environment("POSTGRES_ADMIN_URL"), &alter).await;
+        let replaced = self.pool.options().clone().connect_lazy_with(options);
+        std::mem::replace(&mut self.pool, replaced).close().await;
+    }
+
+    /// A role without any right, which the sandbox's user may SET.
+    pub async fn role(&self) -> String {
+        let role = unique("role");
+        let user = self.pool.connect_options().get_username().to_owned();
+        let create = format!("CREATE ROLE {role}; GRANT {role} TO {user}");
+        administer(&environment("POSTGRES_ADMIN_URL"), &create).await;
+        role
+    }
+}
+
+async fn administer(admin: &str, sql: &str) {
+    let admin: PgConnectOptions = admin.parse().expect("the administrator's address");
+    let mut conn = admin.connect().await.expect("PostgreSQL does not answer");
+    conn.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
+        .await
+        .unwrap_or_else(|error| panic!("{sql}: {error}"));
+}
+
+/// What a session has that a new one has not: the lock of a statement before, statements of ours, settings.
+const LEFT_OPEN: &str = "
+    SELECT 'an open transaction' FROM pg_locks
+        WHERE pid = pg_backend_pid() AND relation = 'accounts'::regclass AND mode = 'RowExclusiveLock'
+    UNION ALL SELECT name FROM pg_prepared_statements WHERE name LIKE 'inbox%'
+    UNION ALL SELECT concat(name, ' = ', setting) FROM pg_settings
+        WHERE source = 'session' AND setting IS DISTINCT FROM reset_val";
+
+impl TestDatabase for Postgres {
+    fn in_seconds(seconds: i64) -> String {
+        format!("now() + interval '{seconds} seconds'")
+    }
+
+    async fn fresh(connections: u32) -> Sandbox<Self> {
+        let (admin, app) = (
+            environment("POSTGRES_ADMIN_URL"),
+            environment("POSTGRES_URL"),
+        );
+        Sandbox::on_server(&admin, &app, connections).await
+    }
+
+    same_on_each_database!();
+
+    async fn until_one_waits(pool: &Pool<Self>) {
+        let waiting = "SELECT count(*) FROM pg_stat_activity \
+                       WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        eventually("a session waits for another", || async {
+            Self::number(pool, waiting).await > 0
+        })
+        .await;
+    }
+
+    async fn number(pool: &Pool<Self>, sql: &str) -> i64 {
+        let sql = format!("SELECT COALESCE(({sql}), 0)::bigint");
+        sqlx::query_scalar(AssertSqlSafe(sql.as_str()))
+            .fetch_one(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn texts(pool: &Pool<Self>, sql: &str) -> Vec<String> {
+        sqlx::query_scalar(AssertSqlSafe(sql))
+            .fetch_all(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn bytes(pool: &Pool<Self>, sql: &str) -> Vec<Vec<u8>> {
+        sqlx::query_scalar(AssertSqlSafe(sql))
+            .fetch_all(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn assert_clean(pool: &Pool<Self>) {
+        let mut all = Vec::new();
+        for _ in 0..pool.size() {
+            let mut conn = pool.acquire().await.expect("a connection");
+            // Autocommitted outside a transaction, refused in a read-only session.
+            conn.execute("UPDATE accounts SET balance = balance")
+                .await
+                .expect("a connection that can write");
+            let left: Vec<String> = sqlx::query_scalar(LEFT_OPEN)
+                .fetch_all(&mut *conn)
+                .await
+                .expect("what is open, prepared and set");
+            assert_eq!(left, [""; 0], "left on a pooled connection");
+            all.push(conn);
+        }
+        drop(all);
+        let open = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
+                    AND state LIKE 'idle in transaction%'";
+        eventually("no transaction open on the server", || async {
+            Self::number(pool, open).await == 0
+        })
+        .await;
+    }
+}

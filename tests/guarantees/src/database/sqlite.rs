@@ -1,0 +1,114 @@
+//! A test's database in a SQLite file.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqlitePoolOptions};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Sqlite};
+
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use crate::environment::unique;
+
+impl Sandbox<Sqlite> {
+    /// An empty database in a new folder, which goes with `around`.
+    pub(crate) async fn in_folder(folder: &Path, around: PathBuf, connections: u32) -> Self {
+        std::fs::create_dir_all(folder).expect("no folder for the test database");
+        let file = folder.join("test.db");
+        let pool = sqlite_pool(&file, connections).await;
+        let ledger = "CREATE TABLE ledger (id INTEGER PRIMARY KEY, \
+                      account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
+        Sqlite::run(&pool, &format!("{ledger}{LEDGER}")).await;
+        inbox_runtime::migrate(&pool).await.expect("migrations");
+        Self {
+            pool,
+            url: file.display().to_string(),
+            folder: TemporaryFolder(Some(around)),
+        }
+    }
+}
+
+/// A pool on a SQLite file as the documentation advises: WAL, synchronous = FULL.
+///
+/// # Panics
+///
+/// When the file cannot be opened.
+pub async fn sqlite_pool(file: &Path, connections: u32) -> Pool<Sqlite> {
+    let options = SqliteConnectOptions::new()
+        .filename(file)
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal);
+    SqlitePoolOptions::new()
+        .max_connections(connections)
+        .acquire_timeout(Duration::from_secs(5))
+        .connect_with(options)
+        .await
+        .expect("no connection to the test database")
+}
+
+impl TestDatabase for Sqlite {
+    fn in_seconds(seconds: i64) -> String {
+        format!("strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '{seconds:+} seconds')")
+    }
+
+    async fn fresh(connections: u32) -> Sandbox<Self> {
+        let folder = std::env::temp_dir().join(unique("inbox"));
+        Sandbox::in_folder(&folder, folder.clone(), connections).await
+    }
+
+    same_on_each_database!();
+
+    async fn until_one_waits(_pool: &Pool<Self>) {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+
+    async fn number(pool: &Pool<Self>, sql: &str) -> i64 {
+        let sql = format!("SELECT COALESCE(({sql}), 0)");
+        sqlx::query_scalar(AssertSqlSafe(sql.as_str()))
+            .fetch_one(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn texts(pool: &Pool<Self>, sql: &str) -> Vec<String> {
+        sqlx::query_scalar(AssertSqlSafe(sql))
+            .fetch_all(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn bytes(pool: &Pool<Self>, sql: &str) -> Vec<Vec<u8>> {
+        sqlx::query_scalar(AssertSqlSafe(sql))
+            .fetch_all(pool)
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    async fn assert_clean(pool: &Pool<Self>) {
+        async fn busy_timeout(conn: &mut SqliteConnection) -> i64 {
+            let timeout = sqlx::query_scalar("PRAGMA busy_timeout");
+            timeout.fetch_one(conn).await.expect("the timeout")
+        }
+        let mut new = pool
+            .connect_options()
+            .connect()
+            .await
+            .expect("a connection");
+        let new = busy_timeout(&mut new).await;
+        let mut all = Vec::new();
+        for _ in 0..pool.size() {
+            let mut conn = pool.acquire().await.expect("a connection");
+            // BEGIN fails in a transaction, and a commit hook of ours would refuse the COMMIT.
+            conn.execute(sqlx::raw_sql(
+                "BEGIN IMMEDIATE; UPDATE accounts SET balance = balance; COMMIT",
+            ))
+            .await
+            .expect("a connection outside any transaction, that can write");
+            assert_eq!(
+                busy_timeout(&mut conn).await,
+                new,
+                "busy_timeout of a pooled connection"
+            );
+            all.push(conn);
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The servers' addresses, and names that keep tests on one server apart.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The environment variable `name`, which the test command sets.
+///
+/// # Panics
+///
+/// When it is missing: a test without its server has failed.
+#[must_use]
+pub fn environment(name: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| {
+        panic!("{name} is not set: run the tests with `tests/run`, which starts the servers")
+    })
+}
+
+/// A name that no other test uses.
+#[must_use]
+pub fn unique(prefix: &str) -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
+    format!(
+        "{prefix}_{}_{}_{number}",
+        std::process::id(),
+        now.as_nanos() % 1_000_000_000
+    )
+}

@@ -1,0 +1,44 @@
+//! An inbox in the background of a test.
+
+use inbox_runtime::testing::Patience;
+use inbox_runtime::{Inbox, InboxDatabase, Stopped};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::waiting::LIMIT;
+
+/// An inbox that runs in the background until it is stopped.
+#[derive(Debug)]
+pub struct Running {
+    stop: Option<oneshot::Sender<()>>,
+    task: JoinHandle<Stopped>,
+}
+
+impl Running {
+    /// Starts an inbox.
+    #[must_use]
+    pub fn start<Db: InboxDatabase>(inbox: Inbox<Db>) -> Self {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let task = tokio::spawn(inbox.run_until(async {
+            let _ = stopped.await;
+        }));
+        Self {
+            stop: Some(stop),
+            task,
+        }
+    }
+
+    /// Stops it and waits for its end.
+    ///
+    /// # Panics
+    ///
+    /// When it does not end within a minute.
+    pub async fn stop(mut self) -> Stopped {
+        drop(self.stop.take());
+        Patience::new(LIMIT)
+            .wait_for(self.task)
+            .await
+            .expect("the inbox did not stop")
+            .expect("the inbox panicked")
+    }
+}

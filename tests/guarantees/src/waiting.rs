@@ -1,0 +1,51 @@
+//! Waiting for a condition, with a deadline.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::testing::Patience;
+use tokio::task::block_in_place;
+
+/// How long a test waits for what has to happen.
+pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+
+/// Waits until `condition` holds, for at most a minute.
+///
+/// # Panics
+///
+/// When it does not come to hold.
+pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
+    let mut patience = Patience::new(LIMIT);
+    while !condition().await {
+        assert!(patience.is_left(), "not within a minute: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Holds a step of the path until `flag` is set, for at most a minute.
+///
+/// # Panics
+///
+/// When it is not set.
+pub fn wait_for(flag: &AtomicBool) {
+    let mut patience = Patience::new(LIMIT);
+    block_in_place(|| {
+        while !flag.load(Ordering::SeqCst) {
+            assert!(patience.is_left(), "held for a minute");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    });
+}
+
+/// Waits until everything that the in-memory broker has is acked.
+///
+/// # Panics
+///
+/// When that takes more than a minute.
+pub async fn all_acked(broker: &MemoryBroker) {
+    Patience::new(LIMIT)
+        .wait_for(broker.until_idle())
+        .await
+        .expect("the broker did not become idle");
+}
