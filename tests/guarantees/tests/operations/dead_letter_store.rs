@@ -181,9 +181,9 @@ on_each_database! {
         assert_eq!(of(new().consumer("billing")).await.len(), every(2));
         assert_eq!(of(new().consumer("bill")).await.len(), 0);
         assert_eq!(of(new().reason(DeadLetterReason::Rejected)).await.len(), every(4));
-        assert_eq!(of(new().queue("shop")).await.len(), every(5));
+        assert_eq!(of(new().source("shop")).await.len(), every(5));
         assert_eq!(of(new().message_type("OrderPlaced")).await.len(), every(3));
-        let one = of(new().message_id("m-60").consumer("billing").queue("shop").message_type("OrderPlaced")).await;
+        let one = of(new().message_id("m-60").consumer("billing").source("shop").message_type("OrderPlaced")).await;
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].failure, "failure 60");
         assert_eq!(one[0].payload_bytes, order("m-60").payload.len() as u64);
@@ -627,7 +627,7 @@ on_each_database! {
 
         let mut pages = Vec::new();
         let mut refused = Vec::new();
-        let query = DeadLetterQuery::new().queue("orders").page_size(10);
+        let query = DeadLetterQuery::new().source("orders").page_size(10);
         let totals = dead_letters
             .replay_all(&query, "ada", |page| {
                 pages.push((page.entries.len(), page.totals.queued));
@@ -641,13 +641,13 @@ on_each_database! {
         let queued = waiting(&sandbox).await;
         assert_eq!(queued.len(), 21);
         assert_eq!(queued[1], "billing|m-1|orders|pending", "the earliest comes first");
-        let left = dead_letters.list(&DeadLetterQuery::new().queue("orders")).await.unwrap();
+        let left = dead_letters.list(&DeadLetterQuery::new().source("orders")).await.unwrap();
         assert_eq!(ids(&left), [all[9], all[4]], "what was not queued is open");
 
         // Nothing is done twice.
         let again = dead_letters.replay_all(&query.state(DeadLetterState::All), "grace", |_| {}).await.unwrap();
         assert_eq!((again.queued, again.already_queued, again.duplicates, again.refused), (0, 21, 1, 1));
-        let none = DeadLetterQuery::new().queue("nowhere");
+        let none = DeadLetterQuery::new().source("nowhere");
         assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().queued, 0);
         Db::assert_clean(&sandbox.pool).await;
     }
