@@ -1,5 +1,28 @@
+//! Two rules for every use of a database connection: it has a time limit, and what is left half done is closed.
+
+use std::io;
+use std::time::Duration;
+
 use inbox_core::InboxDatabase;
 use sqlx::pool::PoolConnection;
+
+/// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
+pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
+
+/// Runs statements within a limit. Past it the error is that of a lost connection, which the caller must close.
+pub(crate) async fn limited<T>(
+    limit: Duration,
+    what: &'static str,
+    statements: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, sqlx::Error> {
+    let answer = tokio::time::timeout(limit, statements).await;
+    answer.unwrap_or_else(|_| Err(timed_out(what)))
+}
+
+pub(crate) fn timed_out(what: &str) -> sqlx::Error {
+    let text = format!("{what} took longer than its limit");
+    io::Error::new(io::ErrorKind::TimedOut, text).into()
+}
 
 /// A connection that goes back to the pool only when its transaction is known to have ended. A driver that is dropped
 /// while BEGIN is under way need not know of the transaction, and would give it to the pool's next user.

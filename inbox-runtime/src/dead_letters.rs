@@ -60,7 +60,7 @@ use inbox_core::{
 };
 use sqlx::{Pool, Transaction};
 
-use crate::path::{Fault, STATEMENT_LIMIT, limited};
+use crate::connection::STATEMENT_LIMIT;
 
 #[doc(no_inline)]
 pub use inbox_core::{
@@ -294,13 +294,13 @@ impl DeadLetterError {
     }
 }
 
-impl From<Fault> for DeadLetterError {
-    fn from(fault: Fault) -> Self {
-        match fault {
-            Fault::Database(error) => Self::Database(error),
-            Fault::Hung(what) => Self::Hung { what },
-        }
-    }
+async fn limited<T>(
+    limit: Duration,
+    what: &'static str,
+    statements: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, DeadLetterError> {
+    let answer = tokio::time::timeout(limit, statements).await;
+    Ok(answer.or(Err(DeadLetterError::Hung { what }))??)
 }
 
 impl<Db: InboxDatabase> DeadLetters<Db> {
@@ -855,12 +855,12 @@ async fn commit<Db: InboxDatabase>(
 ) -> Result<(), DeadLetterError> {
     match limited(COMMIT_TIMEOUT, "COMMIT", session.commit()).await {
         Ok(()) => Ok(()),
-        Err(Fault::Database(error)) if Db::is_known_rollback(&error) => Err(error.into()),
-        Err(Fault::Database(error)) => Err(DeadLetterError::Unconfirmed {
+        Err(DeadLetterError::Database(error)) if Db::is_known_rollback(&error) => Err(error.into()),
+        Err(DeadLetterError::Database(error)) => Err(DeadLetterError::Unconfirmed {
             id,
             source: Some(error),
         }),
-        Err(Fault::Hung(_)) => Err(DeadLetterError::Unconfirmed { id, source: None }),
+        Err(_) => Err(DeadLetterError::Unconfirmed { id, source: None }),
     }
 }
 

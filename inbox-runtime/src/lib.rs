@@ -60,42 +60,25 @@
 //! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod backoff;
 pub mod brokers;
-mod builder;
-mod checks;
+mod configure;
 mod connection;
 pub mod dead_letters;
-mod flush;
-mod gate;
-mod group;
-mod hold;
 mod inbox;
-mod intake;
-mod job;
-mod monitor;
-mod path;
-mod purge;
-mod queue;
-mod route;
-mod solitude;
-mod stored;
+mod model;
+mod observe;
+mod operate;
+mod process;
+mod receive;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(not(feature = "testing"))]
-#[expect(
-    dead_code,
-    unreachable_pub,
-    reason = "offered to applications by the feature alone"
-)]
-mod testing;
-mod worker;
+mod wait;
 
-pub use backoff::RetryPolicy;
-pub use builder::{BuildError, InboxBuilder, migrate, migrate_tables};
+pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
-pub use monitor::{Condition, Counts, Health, Monitor};
-pub use purge::PurgePolicy;
+pub use model::RetryPolicy;
+pub use observe::{Condition, Counts, Health, Monitor};
+pub use operate::{PurgePolicy, migrate, migrate_tables};
 
 #[doc(hidden)]
 pub use inbox_core::__private;

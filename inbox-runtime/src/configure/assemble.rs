@@ -1,0 +1,140 @@
+//! Puts an inbox together from a configuration that was checked.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{
+    Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
+};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::config::{Candidate, Config};
+use crate::inbox::Inbox;
+use crate::model::{Context, Registered, Route, Sharing, SharingLimits, listens_to};
+use crate::observe::{Counters, Monitor};
+use crate::receive::{BrokerReceiver, Demands};
+use crate::wait::{Delayed, Exclusive, InFlight, Queue};
+
+/// How long after a handler's time limit the server ends an idle transaction by itself.
+const IDLE_MARGIN: Duration = Duration::from_secs(30);
+
+/// How long a claim waits for a copy elsewhere while every other worker waits for it.
+const EXCLUSIVE_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// `asked` has an entry for each source. `None` only for values that the checks refuse.
+pub(super) fn assemble<Db: InboxDatabase>(
+    mut config: Config<Db>,
+    layout: Layout<Db>,
+    asked: Vec<(Learned, Demands)>,
+) -> Option<Inbox<Db>> {
+    let concurrency = NonZeroUsize::new(config.concurrency())?;
+    let prefetch = NonZeroUsize::new(config.prefetch())?;
+    let lease = config.lease();
+    let candidates = std::mem::take(&mut config.handlers).into_iter();
+    let handlers = candidates.map(|candidate| register(&config, &layout, candidate));
+    let any_source = Route {
+        source: String::new(),
+        system: "inbox",
+        capabilities: Capabilities::new(),
+        id_sources: Vec::new(),
+        id_scope: None,
+        handlers: handlers.collect::<Option<_>>()?,
+        ignored: Arc::new(config.ignored.clone()),
+    };
+    let mut receivers = Vec::new();
+    for ((name, source), (learned, demands)) in
+        std::mem::take(&mut config.sources).into_iter().zip(asked)
+    {
+        let mut route = Route {
+            system: source.system(),
+            id_sources: source.id_sources(),
+            id_scope: config.scope_of(&name),
+            source: name,
+            ..any_source.with(learned.capabilities)
+        };
+        route
+            .handlers
+            .retain(|handler| listens_to(&handler.spec, &route.source));
+        receivers.push(BrokerReceiver {
+            source,
+            route,
+            demands,
+            health: Arc::default(),
+        });
+    }
+    let queue = Queue::new(concurrency.get());
+    let stop = CancellationToken::new();
+    let cx = Arc::new(Context {
+        settings: config.settings,
+        concurrency,
+        prefetch,
+        lease,
+        state: config.state,
+        pool: config.pool,
+        begin: layout.begin_text(&TransactionOptions {
+            isolation: Isolation::ReadCommitted,
+            claim_timeout: config.settings.claim_timeout,
+            idle_limit: IDLE_MARGIN,
+        }),
+        layout: Arc::new(layout),
+        in_flight: InFlight::new(Arc::clone(&queue)),
+        delayed: Delayed::new(Arc::clone(&queue), stop.clone()),
+        queue,
+        exclusive: Exclusive::default(),
+        parked: Notify::new(),
+        monitor: monitor(&any_source.handlers, &receivers),
+        hook: config.hook,
+        stop,
+        cut_off: CancellationToken::new(),
+    });
+    Some(Inbox {
+        cx,
+        receivers,
+        any_source,
+        purge: config.purge,
+    })
+}
+
+fn register<Db: InboxDatabase>(
+    config: &Config<Db>,
+    layout: &Layout<Db>,
+    candidate: Candidate<Db>,
+) -> Option<Arc<Registered<Db>>> {
+    let (spec, settings) = (candidate.spec, &config.settings);
+    let begin = |claim_timeout| {
+        layout.begin_text(&TransactionOptions {
+            isolation: spec.isolation,
+            claim_timeout,
+            idle_limit: spec.timeout.saturating_add(IDLE_MARGIN),
+        })
+    };
+    Some(Arc::new(Registered {
+        consumer: ConsumerName::new(spec.consumer).ok()?,
+        spec,
+        function: candidate.handler,
+        begin: begin(settings.claim_timeout),
+        begin_exclusive: begin(settings.claim_timeout.min(EXCLUSIVE_CLAIM_TIMEOUT)),
+        retry: settings.retry.of_handler(spec.retry),
+        sharing: Sharing::new(if spec.own_transaction {
+            SharingLimits::NONE
+        } else {
+            config.sharing()
+        }),
+        counters: Arc::new(Counters::new(settings.broken_after)),
+    }))
+}
+
+fn monitor<Db: InboxDatabase>(
+    handlers: &[Arc<Registered<Db>>],
+    receivers: &[BrokerReceiver<Db>],
+) -> Monitor {
+    let consumers = handlers
+        .iter()
+        .map(|handler| (handler.consumer.clone(), Arc::clone(&handler.counters)));
+    let sources = receivers
+        .iter()
+        .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.health)));
+    Monitor::new(consumers.collect(), sources.collect())
+}

@@ -1,0 +1,175 @@
+//! `build()`: checks the configuration, asks the database and the brokers, and reports every problem at once.
+
+use std::fmt;
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::{
+    Finding, InboxDatabase, Inspection, Layout, Learned, Needs, Requisites, Severity, Source,
+};
+
+use super::assemble::assemble;
+use super::checks;
+use super::config::Config;
+use crate::inbox::Inbox;
+use crate::model::listens_to;
+use crate::operate::migrate_tables;
+use crate::receive::{Demands, Storable};
+
+/// How long a broker may take to report its settings before the inbox is built without them.
+const LEARN_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox<Db>, BuildError> {
+    let mut problems = checks::problems(&config);
+    let inspection = inspect_database(&config).await;
+    match &inspection {
+        Ok(inspection) => {
+            for finding in &inspection.findings {
+                match finding.severity {
+                    Severity::Problem => problems.push(finding.text.clone()),
+                    Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
+                }
+            }
+        }
+        Err(of_database) => problems.extend_from_slice(of_database),
+    }
+    let mut asking = Vec::new();
+    for (name, source) in &config.sources {
+        let demands = demands_on(&config, name, inspection.as_ref().ok());
+        asking.push(async { (ask_broker(&**source, &demands).await, demands) });
+    }
+    let asked = join_all(asking).await;
+    for (learned, demands) in &asked {
+        problems.extend(demands.unmet(learned));
+    }
+    let inbox = match inspection {
+        Ok(inspection) if problems.is_empty() => {
+            assemble(config, Layout::new(inspection.statements), asked)
+        }
+        _ => None,
+    };
+    inbox.ok_or(BuildError { problems })
+}
+
+/// Migrates if asked to, then looks at tables and settings.
+async fn inspect_database<Db: InboxDatabase>(
+    config: &Config<Db>,
+) -> Result<Inspection<Db>, Vec<String>> {
+    let Config {
+        pool,
+        tables,
+        settings,
+        ..
+    } = config;
+    tables.check().map_err(|error| error.problems().to_vec())?;
+    if config.migrate
+        && let Err(error) = migrate_tables(pool, tables).await
+    {
+        return Err(vec![format!("migrate_on_start: {}", with_causes(&error))]);
+    }
+    let requisites = Requisites {
+        claim_timeout: settings.claim_timeout,
+        longest_handler: config.longest_timeout(),
+        behind_pooler: settings.behind_pooler,
+    };
+    let inspecting = async {
+        let mut inspection = Db::inspect(&mut *pool.acquire().await?, tables, &requisites).await?;
+        if !settings.behind_pooler && Db::share_sessions(pool).await? {
+            inspection
+                .findings
+                .insert(0, Finding::problem(Finding::SHARED_SESSIONS));
+        }
+        Ok(inspection)
+    };
+    inspecting.await.map_err(|error: sqlx::Error| {
+        vec![format!(
+            "the database cannot be inspected: {}",
+            with_causes(&error)
+        )]
+    })
+}
+
+fn demands_on<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    inspection: Option<&Inspection<Db>>,
+) -> Demands {
+    let handlers: Vec<_> = config
+        .specs()
+        .filter(|spec| listens_to(spec, name))
+        .collect();
+    let longest_timeout = handlers.iter().map(|spec| spec.timeout).max();
+    let most_attempts = handlers.iter().map(|spec| spec.max_attempts).max();
+    let stated = config.redelivery_windows.iter();
+    let stated = stated.filter(|(source, _)| source == name);
+    Demands {
+        source: name.to_owned(),
+        needs: Needs::new(
+            NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
+            longest_timeout.unwrap_or_default(),
+            most_attempts.unwrap_or_default(),
+        ),
+        handlers,
+        retention: config.settings.retention,
+        redelivery_window: stated.map(|(_, window)| *window).max(),
+        storable: inspection.map(|inspection| Storable {
+            database: Db::NAME,
+            bytes: inspection.largest_payload.0,
+            limited_by: inspection.largest_payload.1,
+        }),
+    }
+}
+
+/// What a source can do, by its broker's own settings if the broker answers.
+async fn ask_broker(source: &dyn Source, demands: &Demands) -> Learned {
+    // Reported already, and it may not know whom to ask.
+    if !source.problems().is_empty() {
+        return Learned::new(source.capabilities());
+    }
+    let why = match tokio::time::timeout(LEARN_LIMIT, source.learn(&demands.needs)).await {
+        Ok(Ok(learned)) => return learned,
+        Ok(Err(error)) => with_causes(&error),
+        Err(_) => format!("it did not answer within {LEARN_LIMIT:?}"),
+    };
+    tracing::warn!(
+        source = %demands.source,
+        system = source.system(),
+        error = %why,
+        "the broker cannot be asked for its settings; they are checked when the source is opened"
+    );
+    Learned::new(source.capabilities())
+}
+
+/// Everything that is wrong with the configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BuildError {
+    problems: Vec<String>,
+}
+
+impl BuildError {
+    /// One sentence for each problem, naming the value and the remedy.
+    #[must_use]
+    pub fn problems(&self) -> &[String] {
+        &self.problems
+    }
+}
+
+impl fmt::Display for BuildError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.problems.as_slice() {
+            [one] => write!(f, "the inbox cannot start: {one}"),
+            many => {
+                write!(f, "the inbox cannot start, {} problems:", many.len())?;
+                many.iter()
+                    .try_for_each(|problem| write!(f, "\n- {problem}"))
+            }
+        }
+    }
+}
+
+impl std::error::Error for BuildError {}
+
+fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
+    inbox_core::FailureText::of_error(error).as_str().to_owned()
+}

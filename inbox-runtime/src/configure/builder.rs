@@ -1,0 +1,334 @@
+//! Everything that an application can set.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{HandlerOn, InboxDatabase, Requirements, SharedState, Source, Tables};
+use sqlx::Pool;
+
+use super::build::{BuildError, build};
+use super::config::{Candidate, Config};
+use crate::inbox::Inbox;
+use crate::model::RetryPolicy;
+use crate::operate::PurgePolicy;
+
+impl<Db: InboxDatabase> Inbox<Db> {
+    /// Starts the configuration of an inbox on the database of `pool`.
+    ///
+    /// The pool stays the application's: workers take a connection while they have messages and return it,
+    /// reset, when they idle. It must be large enough for the concurrency and one more.
+    ///
+    /// On PostgreSQL every message begins with the session as the pool made it: settings and role that a handler
+    /// changed are reset to what the pool's connection options and `after_connect` had set. Settings with a dot in
+    /// their name (`app.tenant`) are not listed by the server, so give those as connection options
+    /// ([`PgConnectOptions::options`](https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options)),
+    /// which survive every reset.
+    pub fn builder(pool: Pool<Db>) -> InboxBuilder<Db> {
+        InboxBuilder {
+            config: Config::new(pool),
+        }
+    }
+}
+
+/// The configuration of an [`Inbox`]. [`InboxBuilder::build`] checks all of it.
+#[must_use = "nothing is checked or run before `.build()`"]
+pub struct InboxBuilder<Db: InboxDatabase> {
+    config: Config<Db>,
+}
+
+impl<Db: InboxDatabase> InboxBuilder<Db> {
+    /// Adds a source under a name, by which handlers can choose it (`from = "orders"`) and which is stored with
+    /// its dead letters.
+    pub fn source(mut self, name: impl Into<String>, source: impl Source) -> Self {
+        self.config.sources.push((name.into(), Box::new(source)));
+        self
+    }
+
+    /// Puts `scope/` in front of every id of a source, for sources whose producers make their ids without
+    /// knowing of each other. The scope becomes part of the stored id: changing it makes every message new.
+    pub fn id_scope(mut self, source: impl Into<String>, scope: impl Into<String>) -> Self {
+        self.config.id_scopes.push((source.into(), scope.into()));
+        self
+    }
+
+    /// States that one id means the same message in all of these sources.
+    pub fn shared_id_space<S: Into<String>>(
+        mut self,
+        sources: impl IntoIterator<Item = S>,
+    ) -> Self {
+        self.config
+            .shared_id_spaces
+            .push(sources.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Registers a handler: `.register(charge::handler())`.
+    pub fn register<H: HandlerOn<Db>>(mut self, handler: H) -> Self {
+        let mut requirements = Requirements::default();
+        handler.requirements(&mut requirements);
+        self.config.handlers.push(Candidate {
+            spec: handler.spec(),
+            requirements,
+            handler: Box::new(handler),
+        });
+        self
+    }
+
+    /// Gives handlers a value that they take as `State<T>`; one value per type.
+    pub fn state<T: SharedState>(mut self, value: T) -> Self {
+        if !self.config.state.insert(value) {
+            self.config.repeated_state.push(std::any::type_name::<T>());
+        }
+        self
+    }
+
+    /// Acks messages of these types that no handler takes, without a row and without a dead letter.
+    pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
+        self.config
+            .ignored
+            .extend(types.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets schema and names of the tables.
+    pub fn tables(mut self, tables: Tables) -> Self {
+        self.config.tables = tables;
+        self
+    }
+
+    /// Runs the migrations in [`InboxBuilder::build`].
+    pub const fn migrate_on_start(mut self) -> Self {
+        self.config.migrate = true;
+        self
+    }
+
+    /// How many messages are processed at once (default 4; SQLite: 1, and no more). Each takes a connection of
+    /// the pool while it has work.
+    pub const fn concurrency(mut self, workers: usize) -> Self {
+        self.config.concurrency = Some(workers);
+        self
+    }
+
+    /// How many messages of one handler may share a transaction. The default is 16 for messages with an ordering key
+    /// (the handler's `order_by`, or the key of a source that orders by it) and with a concurrency of 1, and else 1,
+    /// which means that none do.
+    ///
+    /// A shared commit is what makes many small messages fast. Messages share one only when they wait anyway, none
+    /// waits for others to come. When a shared transaction fails, each of its messages is tried alone, so what a
+    /// handler does outside of its transaction can happen once more. For the 200 messages after a failure each has a
+    /// savepoint, so that the next one that fails is rolled back alone.
+    ///
+    /// What a handler sets for its transaction (`SET LOCAL`, `set_config(.., true)`, `SET ROLE`, temporary tables) is
+    /// there for the messages behind it in the same transaction as well. A handler that sets something, the tenant of
+    /// row-level security for example, sets it for every message before it does anything else, or has
+    /// `own_transaction = true`.
+    ///
+    /// With several workers, transactions that change many rows in the order of their messages meet in the rows that
+    /// they have in common: then they wait for each other, or end in a deadlock, which costs a second. An ordering key
+    /// that says which rows a message changes (`order_by = "payload:/account"`) keeps them apart: messages with the
+    /// same key go to the same worker. Without one, raise this only where messages that are in work at the same time
+    /// seldom touch the same rows.
+    pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
+        self.config.messages_per_transaction = Some(messages);
+        self
+    }
+
+    /// How many unsettled deliveries each source may have. The default is twice as many as can be in work, and at most
+    /// 4,096 or two batches: the concurrency times [`messages_per_transaction`](Self::messages_per_transaction), or
+    /// times the largest batch of a handler.
+    pub const fn prefetch(mut self, deliveries: usize) -> Self {
+        self.config.prefetch = Some(deliveries);
+        self
+    }
+
+    /// How long a claim waits for a copy of the message that another process has in work (default 5 s). After
+    /// that the delivery is tried again later; it counts nothing.
+    pub const fn claim_timeout(mut self, timeout: Duration) -> Self {
+        self.config.settings.claim_timeout = timeout;
+        self
+    }
+
+    /// How long a COMMIT may take before its outcome counts as unknown (default 30 s).
+    pub const fn commit_timeout(mut self, timeout: Duration) -> Self {
+        self.config.settings.commit_timeout = timeout;
+        self
+    }
+
+    /// How long running handlers get at a shutdown (default 25 s).
+    pub const fn grace(mut self, grace: Duration) -> Self {
+        self.config.settings.grace = grace;
+        self
+    }
+
+    /// How long a delivery whose handler failed may wait in memory on a broker without delays (default 1 s); it
+    /// keeps its place in the prefetch meanwhile. A longer delay is waited for in the database: the message is parked in
+    /// `inbox_messages` and then acked.
+    pub const fn longest_delay_in_memory(mut self, delay: Duration) -> Self {
+        self.config.settings.longest_delay_in_memory = delay;
+        self
+    }
+
+    /// For how long a message that waited in the database is in the hands of one worker (default: twice as long as the
+    /// longest handler, a claim and a commit may take, and half a minute more). When a process ends with such messages in
+    /// work, they are tried again after that time.
+    pub const fn lease(mut self, lease: Duration) -> Self {
+        self.config.lease = Some(lease);
+        self
+    }
+
+    /// How often the database is asked for parked and replayed messages that are due (default 1 s). A message that this
+    /// process itself parked is tried when it is due.
+    pub const fn poll_interval(mut self, interval: Duration) -> Self {
+        self.config.settings.poll_interval = interval;
+        self
+    }
+
+    /// Lets commits not wait for the disk while more messages wait, and acks their messages after the next commit
+    /// that does (PostgreSQL only). For slow disks: as fast as `synchronous_commit = off`, without its loss.
+    ///
+    /// A worker acks in groups of up to 64, at the latest when it has no more messages, or with the first commit 50 ms
+    /// after the first of the group. A crash of the server before that takes back effect and claim together, and the
+    /// redelivery does both again: no message is lost or applied twice.
+    ///
+    /// What it weakens: other sessions can see an effect that a crash then takes back until the redelivery. What they
+    /// do by it (a mail, a message sent by something else) is not taken back. And the processes of one consumer must
+    /// all have this option, or none: one without it acks a duplicate whose original may not be durable yet.
+    ///
+    /// Not behind a pooler that gives each transaction another server session (PgBouncer's transaction mode): the
+    /// session that committed must be the one that flushes, and a flush elsewhere is refused.
+    pub const fn ack_after_flush(mut self) -> Self {
+        self.config.settings.ack_after_flush = true;
+        self
+    }
+
+    /// States that a pooler in transaction mode stands between (PostgreSQL only): each transaction may have another
+    /// session of the server. `build()` refuses such a pooler without this.
+    ///
+    /// PgBouncer needs these settings, so that nothing which a handler, the driver or the inbox leaves in a session of
+    /// the server reaches the next transaction in it:
+    ///
+    /// ```ini
+    /// pool_mode = transaction
+    /// server_reset_query = DISCARD ALL
+    /// server_reset_query_always = 1
+    /// ignore_startup_parameters = extra_float_digits
+    /// ```
+    ///
+    /// and the inbox's pool needs
+    /// [`statement_cache_capacity(0)`](https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.statement_cache_capacity).
+    /// Migrations run over a direct connection: they lock a session. Of what is done with this pool outside of handlers,
+    /// statements with parameters need a transaction.
+    ///
+    /// What it costs: statements are prepared anew for each transaction, and claims have a round trip of their own. And
+    /// what a handler does after it ended our transaction itself is not prevented from being durable, only found
+    /// out: the message becomes a dead letter (`handler_committed`).
+    pub const fn behind_transaction_pooler(mut self) -> Self {
+        self.config.settings.behind_pooler = true;
+        self
+    }
+
+    /// Sets delays and limits of retries; a handler's own delays (`retry(first = .., longest = ..)`) come first.
+    pub const fn retry(mut self, policy: RetryPolicy) -> Self {
+        self.config.settings.retry = policy;
+        self
+    }
+
+    /// How long a processed message is remembered (default 15 days; from 1 minute to 100 years). After that it is
+    /// removed by the [purge](Self::purge), and the message would be a new one if it came again: processed twice.
+    ///
+    /// So it must be longer than a message can come again: refused is what is not at least an hour longer than the
+    /// window of each source, which its adapter knows ([`Capabilities::redelivery_window`]) or
+    /// [`redelivery_window`](Self::redelivery_window) states. Counted failures that nothing needs any more go after
+    /// the same time. Never removed are dead letters, messages that wait in the database, and claims of either.
+    ///
+    /// [`Capabilities::redelivery_window`]: crate::Capabilities::redelivery_window
+    pub const fn retention(mut self, retention: Duration) -> Self {
+        self.config.settings.retention = retention;
+        self
+    }
+
+    /// Sets how what is older than the [retention](Self::retention) is removed. Every process has the task for it, and
+    /// one at a time does the work. It takes a connection of the pool for each batch, if there is one to spare.
+    pub const fn purge(mut self, policy: PurgePolicy) -> Self {
+        self.config.purge = Some(policy);
+        self
+    }
+
+    /// Removes nothing: this process sends no delete, and the tables grow unless another one does, or a program of
+    /// yours. The [retention](Self::retention) still says how long claims are kept, and must be long enough.
+    pub const fn without_purge(mut self) -> Self {
+        self.config.purge = None;
+        self
+    }
+
+    /// States how long a source can deliver a message again, in all: also after an ack, by whatever people and
+    /// programs do to it (a replay from a dead letter queue, offsets that are set back). The longest time counts that is
+    /// stated here or known to the adapter. RabbitMQ knows none: what was acked is gone there, but a queue of dead
+    /// letters can be moved back after weeks.
+    pub fn redelivery_window(mut self, source: impl Into<String>, window: Duration) -> Self {
+        self.config.redelivery_windows.push((source.into(), window));
+        self
+    }
+
+    /// After how many messages in a row that used up their attempts, without one success between them, a
+    /// consumer makes no more dead letters until a message succeeds (default 25). It keeps a broken dependency
+    /// from draining a queue into the dead letters.
+    pub const fn broken_after(mut self, messages: u32) -> Self {
+        self.config.settings.broken_after = messages;
+        self
+    }
+
+    /// Keeps a message as a dead letter with the reason `collision` when another one with another payload was processed
+    /// under its id. The claim of the processed one stays. Without this (the default) it is a duplicate like any other,
+    /// and an error is logged.
+    ///
+    /// Leave it off where honest retries differ in their bytes: producers that serialise a message anew for each send,
+    /// webhooks with a counter of pending deliveries, SNS envelopes. Payloads are compared by the hash that the claim
+    /// stored; a claim without one, or with one of another algorithm, is compared with nothing.
+    ///
+    /// Such an entry is replayed only by
+    /// [`replay_anyway`](crate::dead_letters::DeadLetters::replay_anyway).
+    pub const fn dead_letter_collisions(mut self) -> Self {
+        self.config.settings.dead_letter_collisions = true;
+        self
+    }
+
+    /// Lets as many messages share a transaction from the start as otherwise do when that has gone well for a while.
+    #[cfg(feature = "testing")]
+    pub const fn share_at_once(mut self) -> Self {
+        self.config.share_at_once = true;
+        self
+    }
+
+    /// Calls `hook` at each step of the path with the message id.
+    #[cfg(feature = "testing")]
+    pub fn on_step(
+        mut self,
+        hook: impl Fn(crate::observe::Step, &str) + Send + Sync + 'static,
+    ) -> Self {
+        self.config.hook = crate::observe::StepHook::new(hook);
+        self
+    }
+
+    /// Checks everything and makes the inbox. Messages are taken only by [`Inbox::run_until`].
+    ///
+    /// # Errors
+    ///
+    /// [`BuildError`] lists every problem at once: handlers that take the same messages, missing state, unknown
+    /// sources, identities that a broker makes up, sizes that do not fit, tables that are missing or older than
+    /// this version, settings under which a commit is not durable.
+    pub async fn build(self) -> Result<Inbox<Db>, BuildError> {
+        build(self.config).await
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for InboxBuilder<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let handlers: Vec<_> = self.config.specs().map(|spec| spec.name).collect();
+        let sources: Vec<_> = self.config.sources.iter().map(|(name, _)| name).collect();
+        f.debug_struct("InboxBuilder")
+            .field("handlers", &handlers)
+            .field("sources", &sources)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,127 @@
+//! What the builder was given, and the defaults that follow from it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use inbox_core::{HandlerOn, HandlerSpec, InboxDatabase, Requirements, Source, StateMap, Tables};
+use sqlx::Pool;
+
+use crate::model::{Settings, SharingLimits};
+use crate::observe::StepHook;
+use crate::operate::PurgePolicy;
+
+/// How many messages share a transaction by default.
+const SHARING: usize = 16;
+
+/// The largest default prefetch.
+const MOST_PREFETCHED: usize = 4096;
+
+pub(super) struct Config<Db: InboxDatabase> {
+    pub(super) settings: Settings,
+    pub(super) pool: Pool<Db>,
+    pub(super) sources: Vec<(String, Box<dyn Source>)>,
+    pub(super) id_scopes: Vec<(String, String)>,
+    pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
+    pub(super) handlers: Vec<Candidate<Db>>,
+    pub(super) state: StateMap,
+    pub(super) repeated_state: Vec<&'static str>,
+    pub(super) ignored: BTreeSet<String>,
+    pub(super) tables: Tables,
+    pub(super) migrate: bool,
+    pub(super) concurrency: Option<usize>,
+    pub(super) prefetch: Option<usize>,
+    pub(super) messages_per_transaction: Option<usize>,
+    pub(super) share_at_once: bool,
+    pub(super) lease: Option<Duration>,
+    pub(super) purge: Option<PurgePolicy>,
+    pub(super) redelivery_windows: Vec<(String, Duration)>,
+    pub(super) hook: StepHook,
+}
+
+/// A handler that was given to the builder and not checked yet.
+pub(super) struct Candidate<Db: InboxDatabase> {
+    pub(super) spec: HandlerSpec,
+    pub(super) requirements: Requirements,
+    pub(super) handler: Box<dyn HandlerOn<Db>>,
+}
+
+impl<Db: InboxDatabase> Config<Db> {
+    pub(super) fn new(pool: Pool<Db>) -> Self {
+        Self {
+            settings: Settings::default(),
+            pool,
+            sources: Vec::new(),
+            id_scopes: Vec::new(),
+            shared_id_spaces: Vec::new(),
+            handlers: Vec::new(),
+            state: StateMap::new(),
+            repeated_state: Vec::new(),
+            ignored: BTreeSet::new(),
+            tables: Tables::default(),
+            migrate: false,
+            concurrency: None,
+            prefetch: None,
+            messages_per_transaction: None,
+            share_at_once: false,
+            lease: None,
+            purge: Some(PurgePolicy::default()),
+            redelivery_windows: Vec::new(),
+            hook: StepHook::default(),
+        }
+    }
+
+    pub(super) fn specs(&self) -> impl Iterator<Item = HandlerSpec> {
+        self.handlers.iter().map(|candidate| candidate.spec)
+    }
+
+    pub(super) fn longest_timeout(&self) -> Duration {
+        self.specs()
+            .map(|spec| spec.timeout)
+            .max()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn concurrency(&self) -> usize {
+        self.concurrency.or(Db::MAX_CONCURRENCY).unwrap_or(4)
+    }
+
+    /// By default twice what can be in work.
+    pub(super) fn prefetch(&self) -> usize {
+        self.prefetch.unwrap_or_else(|| {
+            let batches = self.specs().filter_map(|spec| Some(spec.batch?.max));
+            let largest_group = batches.fold(self.sharing().most().max(1), usize::max);
+            let per_worker = largest_group.saturating_mul(2);
+            per_worker
+                .saturating_mul(self.concurrency())
+                .min(MOST_PREFETCHED.max(per_worker))
+        })
+    }
+
+    pub(super) fn sharing(&self) -> SharingLimits {
+        let unordered = if self.concurrency() == 1 { SHARING } else { 1 };
+        let ordered = self.messages_per_transaction.unwrap_or(SHARING);
+        SharingLimits {
+            ordered,
+            unordered: self.messages_per_transaction.unwrap_or(unordered),
+            at_first: if self.share_at_once { ordered } else { 1 },
+        }
+    }
+
+    /// By default twice what a transaction may take, and half a minute.
+    pub(super) fn lease(&self) -> Duration {
+        self.lease.unwrap_or_else(|| {
+            self.longest_timeout()
+                .saturating_add(self.settings.claim_timeout)
+                .saturating_add(self.settings.commit_timeout)
+                .saturating_mul(2)
+                .saturating_add(Duration::from_secs(30))
+        })
+    }
+
+    pub(super) fn scope_of(&self, source: &str) -> Option<String> {
+        self.id_scopes
+            .iter()
+            .find(|(name, _)| name == source)
+            .map(|(_, scope)| scope.clone())
+    }
+}

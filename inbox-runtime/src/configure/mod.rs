@@ -1,0 +1,10 @@
+//! From the builder to an inbox: what can be set, and all that can be wrong with it.
+
+mod assemble;
+mod build;
+mod builder;
+mod checks;
+mod config;
+
+pub use build::BuildError;
+pub use builder::InboxBuilder;

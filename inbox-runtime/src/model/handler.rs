@@ -1,0 +1,27 @@
+//! A registered handler, with what was prepared for it at the start.
+
+use std::sync::Arc;
+
+use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, InboxDatabase};
+
+use super::retry::RetryPolicy;
+use super::sharing::Sharing;
+use crate::observe::Counters;
+
+pub(crate) struct Registered<Db: InboxDatabase> {
+    pub(crate) consumer: ConsumerName,
+    pub(crate) spec: HandlerSpec,
+    pub(crate) function: Box<dyn HandlerOn<Db>>,
+    /// The text that begins its transactions.
+    pub(crate) begin: Arc<str>,
+    /// The same with a short claim timeout, for when all other workers wait.
+    pub(crate) begin_exclusive: Arc<str>,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) sharing: Sharing,
+    pub(crate) counters: Arc<Counters>,
+}
+
+/// Whether a handler takes messages of this source.
+pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
+    spec.from.is_empty() || spec.from.contains(&source)
+}

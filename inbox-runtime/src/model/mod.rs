@@ -1,0 +1,21 @@
+//! The things that the stages pass to each other and share. Data, no tasks.
+
+mod context;
+mod handler;
+mod job;
+mod outcome;
+mod retry;
+mod route;
+mod settings;
+mod sharing;
+mod wording;
+
+pub(crate) use context::{Context, Identity};
+pub(crate) use handler::{Registered, listens_to};
+pub(crate) use job::{Job, Receipt, Status, Stored, Task};
+pub(crate) use outcome::{Finished, Outcome, Retry};
+pub use retry::RetryPolicy;
+pub(crate) use route::Route;
+pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
+pub(crate) use sharing::{Sharing, SharingLimits};
+pub(crate) use wording::{in_words, list, out_of_range, place};

@@ -1,0 +1,42 @@
+//! What one pass through the steps comes to, for one message and one consumer.
+
+use std::time::Duration;
+
+/// Finished or to be tried again: there is no third, so nothing is lost.
+pub(crate) type Outcome = Result<Finished, Retry>;
+
+/// The database has the message, so its delivery may be acked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finished {
+    Processed,
+    Duplicate,
+    DeadLetter,
+    /// It waits in the database for its next attempt.
+    Parked,
+}
+
+/// Why a message is tried again. Only `Failed` can have cost it an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// Its handler failed: after this delay.
+    Failed(Duration),
+    /// It conflicted with another transaction: soon, from memory.
+    Conflict,
+    /// Another process works on a copy.
+    InProgressElsewhere,
+    /// The database or the configuration failed: after this delay, or the usual back-off.
+    Infrastructure(Option<Duration>),
+    /// COMMIT got no answer; the next claim tells what became of it.
+    UnknownCommit,
+    /// The shutdown dropped its handler.
+    CutOff,
+    /// It did not get its turn: back to the front of the queue.
+    Requeue,
+    /// Back to the front of the queue, for a group of at most so many.
+    Regroup(usize),
+}
+
+impl Retry {
+    /// At once, in a transaction of its own.
+    pub(crate) const ALONE: Self = Self::Regroup(1);
+}

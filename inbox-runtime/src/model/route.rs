@@ -1,0 +1,38 @@
+//! A source as the stages see it, with the handlers that listen to it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId};
+
+use super::handler::Registered;
+
+pub(crate) struct Route<Db: InboxDatabase> {
+    pub(crate) source: String,
+    pub(crate) system: &'static str,
+    pub(crate) capabilities: Capabilities,
+    pub(crate) id_sources: Vec<IdSource>,
+    pub(crate) id_scope: Option<String>,
+    pub(crate) handlers: Vec<Arc<Registered<Db>>>,
+    /// Types that are acked without a handler.
+    pub(crate) ignored: Arc<BTreeSet<String>>,
+}
+
+impl<Db: InboxDatabase> Route<Db> {
+    /// The same route for a source that can do other things.
+    pub(crate) fn with(&self, capabilities: Capabilities) -> Self {
+        Self {
+            source: self.source.clone(),
+            system: self.system,
+            capabilities,
+            id_sources: self.id_sources.clone(),
+            id_scope: self.id_scope.clone(),
+            handlers: self.handlers.clone(),
+            ignored: Arc::clone(&self.ignored),
+        }
+    }
+
+    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {
+        envelope.identify(from, &self.id_sources, self.id_scope.as_deref())
+    }
+}

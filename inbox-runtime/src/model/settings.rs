@@ -1,0 +1,42 @@
+//! The builder's plain values with their defaults. Each is documented at its method of the builder.
+
+use std::time::Duration;
+
+use super::retry::RetryPolicy;
+
+pub(crate) const SHORTEST_RETENTION: Duration = Duration::from_secs(60);
+pub(crate) const LONGEST_RETENTION: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) claim_timeout: Duration,
+    pub(crate) commit_timeout: Duration,
+    pub(crate) grace: Duration,
+    pub(crate) longest_delay_in_memory: Duration,
+    pub(crate) poll_interval: Duration,
+    pub(crate) retention: Duration,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) broken_after: u32,
+    pub(crate) ack_after_flush: bool,
+    pub(crate) dead_letter_collisions: bool,
+    pub(crate) behind_pooler: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            claim_timeout: Duration::from_secs(5),
+            commit_timeout: Duration::from_secs(30),
+            grace: Duration::from_secs(25),
+            longest_delay_in_memory: Duration::from_secs(1),
+            poll_interval: Duration::from_secs(1),
+            // With its defaults Kafka keeps a record for up to 14 days.
+            retention: Duration::from_secs(15 * 24 * 60 * 60),
+            retry: RetryPolicy::default(),
+            broken_after: 25,
+            ack_after_flush: false,
+            dead_letter_collisions: false,
+            behind_pooler: false,
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! How problems of the configuration name handlers and times.
+
+use std::time::Duration;
+
+use inbox_core::HandlerSpec;
+
+/// `name (file:line)`: where a person finds the handler.
+pub(crate) fn place(spec: &HandlerSpec) -> String {
+    format!("`{}` ({}:{})", spec.name, spec.file, spec.line)
+}
+
+/// A time as a person would say it, where it comes out even.
+pub(crate) fn in_words(time: Duration) -> String {
+    let seconds = time.as_secs();
+    if seconds == 0 || time.subsec_nanos() != 0 {
+        return format!("{time:?}");
+    }
+    let (count, unit) = [(24 * 60 * 60, "day"), (60 * 60, "hour"), (60, "minute")]
+        .into_iter()
+        .find(|(unit, _)| seconds.is_multiple_of(*unit))
+        .map_or((seconds, "second"), |(unit, name)| (seconds / unit, name));
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {unit}{plural}")
+}
+
+pub(crate) fn out_of_range(
+    name: &str,
+    value: Duration,
+    shortest: Duration,
+    longest: Duration,
+) -> Option<String> {
+    (value < shortest || value > longest)
+        .then(|| format!("{name}({value:?}) must be between {shortest:?} and {longest:?}"))
+}
+
+pub(crate) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let names: Vec<_> = names.map(|name| format!("`{name}`")).collect();
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
+}

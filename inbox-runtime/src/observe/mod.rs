@@ -1,0 +1,15 @@
+//! What the stages report to: counts, health, and the hook of tests. Knows nothing of the stages.
+
+mod counts;
+mod health;
+mod monitor;
+mod step;
+
+pub use counts::Counts;
+pub(crate) use counts::{Counters, Event};
+pub(crate) use health::Watched;
+pub use health::{Condition, Health};
+pub use monitor::Monitor;
+#[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
+pub use step::Step;
+pub(crate) use step::StepHook;

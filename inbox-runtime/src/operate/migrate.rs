@@ -1,0 +1,33 @@
+//! Creates or upgrades the inbox tables.
+
+use inbox_core::{InboxDatabase, MigrationError, Tables};
+use sqlx::Pool;
+
+/// Creates or upgrades the inbox tables under their default names.
+///
+/// Safe to run from several processes at once, and beside the application's own migrations: it keeps a ledger
+/// of its own.
+///
+/// # Errors
+///
+/// [`MigrationError`] says what could not be done.
+pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), MigrationError> {
+    migrate_tables(pool, &Tables::default()).await
+}
+
+/// Creates or upgrades the inbox tables under names of your own.
+///
+/// # Errors
+///
+/// [`MigrationError`] says what could not be done.
+pub async fn migrate_tables<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    tables: &Tables,
+) -> Result<(), MigrationError> {
+    // Names first: no statement is sent with a name that was not checked.
+    tables.check()?;
+    let mut conn = pool.acquire().await?;
+    // The migrator's lock belongs to the session; an error or a dropped future would leave it to the pool.
+    conn.close_on_drop();
+    Db::migrate(&mut conn, tables).await
+}

@@ -1,0 +1,8 @@
+//! What is done to the tables beside the way of a delivery: migrations, the purge, an operator's acts.
+
+mod migrate;
+mod purge;
+
+pub use migrate::{migrate, migrate_tables};
+pub(crate) use purge::Purge;
+pub use purge::PurgePolicy;

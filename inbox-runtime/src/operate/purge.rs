@@ -1,0 +1,262 @@
+//! The task that removes what is older than the retention.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{ErrorClass, Expiring, InboxDatabase, PurgeBatch, Purged};
+use sqlx::pool::PoolConnection;
+
+use crate::connection::{ClosedUnlessDone, limited};
+use crate::model::{Context, out_of_range};
+use crate::wait::backoff;
+
+/// How long a batch may take before its connection is closed; its statements end earlier.
+const BATCH_LIMIT: Duration = Duration::from_secs(60);
+
+/// How long opening a new connection may take.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+
+/// How often a run steps back where the pool has no connection to spare.
+const STEPS_BACK: u32 = 5;
+
+/// How claims are removed that are older than the retention.
+///
+/// One batch is one short transaction. Between two of them is a pause, which matters more than the size: without it the
+/// claims of new messages are the slower for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PurgePolicy {
+    rows: u32,
+    pause: Duration,
+    interval: Duration,
+}
+
+impl Default for PurgePolicy {
+    fn default() -> Self {
+        Self {
+            rows: 5000,
+            pause: Duration::from_millis(100),
+            interval: Duration::from_secs(60),
+        }
+    }
+}
+
+impl PurgePolicy {
+    /// How many rows one transaction removes at most (default 5,000; from 1 to 100,000).
+    #[must_use]
+    pub const fn rows(mut self, rows: u32) -> Self {
+        self.rows = rows;
+        self
+    }
+
+    /// The pause between two transactions (default 100 ms; from 1 ms to 10 minutes).
+    #[must_use]
+    pub const fn pause(mut self, pause: Duration) -> Self {
+        self.pause = pause;
+        self
+    }
+
+    /// The time between two runs, give or take a tenth (default 1 minute; from 1 s to 1 day). The first run comes
+    /// a tenth to a fifth of it after the start. A run ends when nothing expired is left, or another process is at it.
+    #[must_use]
+    pub const fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval;
+        self
+    }
+
+    /// What cannot be meant.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if !(1..=100_000).contains(&self.rows) {
+            problems.push(format!(
+                "purge: rows({}) must be between 1 and 100000: one transaction removes so many",
+                self.rows
+            ));
+        }
+        let (ms, minutes) = (Duration::from_millis, Duration::from_mins);
+        problems.extend(out_of_range("purge: pause", self.pause, ms(1), minutes(10)));
+        problems.extend(out_of_range(
+            "purge: interval",
+            self.interval,
+            ms(1000),
+            minutes(24 * 60),
+        ));
+        problems
+    }
+
+    fn first_wait(&self) -> Duration {
+        self.interval.mul_f64(0.1 + 0.1 * fastrand::f64())
+    }
+
+    fn next_wait(&self) -> Duration {
+        self.interval.mul_f64(0.9 + 0.2 * fastrand::f64())
+    }
+}
+
+/// The task: one for each inbox, from start to shutdown.
+pub(crate) struct Purge<Db: InboxDatabase> {
+    pub(crate) cx: Arc<Context<Db>>,
+    pub(crate) policy: PurgePolicy,
+}
+
+/// Why a run ended before it was through.
+enum Ended {
+    /// The runtime stops.
+    Stopping,
+    /// The pool has no connection to spare, or a lock could not be had: others have more important things to do.
+    Busy,
+    Failed(sqlx::Error),
+}
+
+impl<Db: InboxDatabase> Purge<Db> {
+    /// Runs until the runtime stops. A transaction that has begun comes to its end, or its connection is closed.
+    pub(crate) async fn run(self) {
+        let mut wait = self.policy.first_wait();
+        let mut tries = 0;
+        while self.cx.pause(wait).await.is_some() {
+            wait = match self.purge(tries).await {
+                Ok(()) => {
+                    tries = 0;
+                    self.policy.next_wait()
+                }
+                Err(Ended::Stopping) => return,
+                Err(Ended::Busy) => {
+                    tries += 1;
+                    let wait = backoff::temporary(tries);
+                    tracing::debug!(?wait, "the purge lets others go first");
+                    wait
+                }
+                Err(Ended::Failed(error)) => {
+                    tries += 1;
+                    let wait = backoff::misconfigured(tries);
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        tries,
+                        ?wait,
+                        "the purge failed and is tried again; until it succeeds the tables grow"
+                    );
+                    wait
+                }
+            };
+        }
+    }
+
+    /// One run, after so many `tries` that came to nothing: batches until one of each kind has found nothing more.
+    async fn purge(&self, tries: u32) -> Result<(), Ended> {
+        for rows in [Expiring::Claims, Expiring::Attempts] {
+            let (mut examined_in_all, mut removed_in_all, mut batches) = (0, 0, 0_u64);
+            let mut from = None;
+            loop {
+                let batch = PurgeBatch {
+                    rows,
+                    older_than: self.cx.settings.retention,
+                    limit: self.policy.rows,
+                    from: from.as_ref(),
+                };
+                let Purged::Rows {
+                    examined,
+                    removed,
+                    next,
+                } = self.batch(&batch, tries).await?
+                else {
+                    tracing::debug!("another process is purging");
+                    return Ok(());
+                };
+                tracing::trace!(?rows, examined, removed, "purged a batch");
+                examined_in_all += examined;
+                removed_in_all += removed;
+                batches += 1;
+                // Not by what was removed: rows that are still needed lie between those that are not.
+                if examined < u64::from(self.policy.rows) {
+                    break;
+                }
+                from = next;
+                self.cx
+                    .pause(self.policy.pause)
+                    .await
+                    .ok_or(Ended::Stopping)?;
+            }
+            if examined_in_all > 0 {
+                tracing::info!(
+                    ?rows,
+                    removed = removed_in_all,
+                    kept = examined_in_all - removed_in_all,
+                    batches,
+                    "purged what is older than the retention"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn batch(&self, batch: &PurgeBatch<'_>, tries: u32) -> Result<Purged, Ended> {
+        let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);
+        let purging = limited(
+            BATCH_LIMIT,
+            "the purge",
+            self.cx.layout.purge(&mut conn.conn, batch),
+        );
+        let answer = self
+            .cx
+            .cut_off
+            .run_until_cancelled(purging)
+            .await
+            .ok_or(Ended::Stopping)?;
+        conn.is_done = answer.is_ok();
+        answer.map_err(|error| match Db::classify(&error) {
+            ErrorClass::Transient => Ended::Busy,
+            _ => Ended::Failed(error),
+        })
+    }
+
+    /// A connection of the pool, if it has one to spare: nobody who has a message in hands waits behind this. Where it
+    /// never has one, the purge takes its turn after a while, or the tables would grow for ever.
+    async fn connection(&self, tries: u32) -> Result<PoolConnection<Db>, Ended> {
+        let pool = &self.cx.pool;
+        let is_spent = pool.num_idle() == 0 && pool.size() as usize >= Db::pool_size(pool);
+        if is_spent && tries < STEPS_BACK {
+            return Err(Ended::Busy);
+        }
+        let connecting = tokio::time::timeout(CONNECT_LIMIT, pool.acquire());
+        let connected = self
+            .cx
+            .unless_stopped(connecting)
+            .await
+            .ok_or(Ended::Stopping)?;
+        connected.or(Err(Ended::Busy))?.map_err(Ended::Failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_that_cannot_be_meant_are_named() {
+        let policy = PurgePolicy::default();
+        assert!(policy.problems().is_empty());
+        for (policy, word) in [
+            (policy.rows(0), "rows(0)"),
+            (policy.rows(100_001), "rows(100001)"),
+            (policy.pause(Duration::ZERO), "pause(0ns)"),
+            (policy.pause(Duration::MAX), "pause("),
+            (policy.interval(Duration::ZERO), "interval(0ns)"),
+            (policy.interval(Duration::MAX), "interval("),
+        ] {
+            let problems = policy.problems();
+            assert!(
+                problems.len() == 1 && problems[0].contains(word),
+                "{problems:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn runs_of_many_processes_do_not_come_together() {
+        let policy = PurgePolicy::default();
+        for _ in 0..200 {
+            let (first, next) = (policy.first_wait(), policy.next_wait());
+            assert!((6..=12).contains(&first.as_secs()), "{first:?}");
+            assert!((54..=66).contains(&next.as_secs()), "{next:?}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! The one way through, from the queue to the ack. Begin with `path.rs`.
+
+mod path;
+mod recover;
+mod steps;
+mod worker;
+
+pub(crate) use path::run_worker;
+pub(crate) use worker::hand_back;

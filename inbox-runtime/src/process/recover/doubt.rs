@@ -1,0 +1,92 @@
+//! Was it committed? Asked when our COMMIT got no answer, and after a failure, for a handler may have committed itself.
+//!
+//! The claims of a transaction are committed together or not at all, so one stands for all.
+
+use inbox_core::{FailureText, FoundClaim, InboxDatabase, Session};
+
+use super::dead_letter;
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::model::{Finished, Outcome, Retry};
+use crate::process::worker::{Group, Worker, statement};
+
+const READING: &str = "reading the claim";
+
+/// A claim that is there is the answer. None proves nothing: the COMMIT may still be on its way.
+pub(super) async fn unknown_commit<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    error: &sqlx::Error,
+) -> Outcome {
+    tracing::warn!(
+        error = FailureText::of_error(error).as_str(),
+        "the outcome of COMMIT is unknown; its claim will tell"
+    );
+    let unknown = Retry::UnknownCommit;
+    let mut session = worker.try_session().await.or(Err(unknown))?;
+    let member = group.claimed().next().ok_or(unknown)?;
+    let mark = member.won.as_ref().and_then(|won| won.mark.as_deref());
+    // The server may hold a lost transaction for long. This waits for it no longer than a claim would.
+    let limit = STATEMENT_LIMIT.min(worker.cx.settings.claim_timeout);
+    let reading = session.find_claim(member.key(&group.handler), mark);
+    let found = limited(limit, READING, reading).await.or(Err(unknown))?;
+    worker.keep(session);
+    match found {
+        FoundClaim::Ours => {
+            tracing::info!("the claim is there");
+            worker.unacked.note_unflushed();
+            Ok(Finished::Processed)
+        }
+        FoundClaim::Foreign => Err(Retry::ALONE),
+        _ => Err(unknown),
+    }
+}
+
+/// Marks the claimed members of a failed group. None of them is claimed again before the doubt is resolved: it would
+/// pass for a duplicate, with half of its work done or none.
+pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<Db>) {
+    for member in &mut group.members {
+        member.job.task_mut().in_doubt = member.won.as_mut().and_then(|won| won.mark.take());
+    }
+}
+
+/// Resolves the doubt. What a handler committed becomes a dead letter; `None`: nothing was committed.
+pub(super) async fn handler_committed<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    mut session: Session<Db>,
+    failure: &FailureText,
+) -> Result<Option<Finished>, Retry> {
+    let handler = &*group.handler;
+    let witness = group.members.iter().find_map(|member| {
+        let mark = member.job.task().in_doubt.as_deref()?;
+        Some((member.key(handler), mark))
+    });
+    let found = match witness {
+        Some((key, mark)) => statement(READING, session.find_claim(key, Some(mark))).await?,
+        None => FoundClaim::Absent,
+    };
+    worker.keep(session);
+    if found != FoundClaim::Ours {
+        for member in &mut group.members {
+            member.job.task_mut().in_doubt = None;
+        }
+        // A copy was processed meanwhile: the next claim says "duplicate".
+        let is_duplicate = found == FoundClaim::Foreign && group.is_single();
+        return if is_duplicate {
+            Err(Retry::ALONE)
+        } else {
+            Ok(None)
+        };
+    }
+    for member in &mut group.members {
+        if member.job.task().in_doubt.is_none() {
+            member.leave(Retry::ALONE);
+            continue;
+        }
+        match dead_letter::handler_committed(worker, handler, member, failure).await {
+            Ok(_) => member.job.task_mut().in_doubt = None,
+            Err(retry) => member.leave(retry),
+        }
+    }
+    Ok(Some(Finished::DeadLetter))
+}

@@ -1,0 +1,65 @@
+//! What becomes of messages whose transaction did not succeed: tried again, parked, or a dead letter.
+
+mod dead_letter;
+mod doubt;
+mod failure;
+mod park;
+mod reclaim;
+
+use std::time::Instant;
+
+use inbox_core::{FailureText, InboxDatabase};
+
+pub(super) use self::dead_letter::refuse;
+use crate::model::Outcome;
+use crate::process::worker::{Abort, Barred, Group, Worker};
+
+/// The outcome of a group that a step has aborted.
+pub(super) async fn recover<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    abort: Abort<Db>,
+) -> Outcome {
+    worker.put_back_next();
+    let (handler, member) = group.first();
+    match abort {
+        Abort::Retry(retry) => Err(retry),
+        Abort::Failed(failure) => failure::failed(worker, group, &failure).await,
+        Abort::UnknownCommit(error) => doubt::unknown_commit(worker, group, &error).await,
+        Abort::Barred(Barred::DeadLetter, session) => {
+            dead_letter::blocked(worker, handler, member, *session).await
+        }
+        Abort::Barred(Barred::Exhausted, session) => {
+            dead_letter::exhausted(worker, handler, member, *session).await
+        }
+        Abort::Barred(Barred::Parked, session) => {
+            park::parked_already(worker, handler, member, *session).await
+        }
+        Abort::Barred(Barred::Undecodable(text), session) => {
+            dead_letter::undecodable(worker, handler, member, *session, &text).await
+        }
+        Abort::Collision => dead_letter::collision(worker, handler, member).await,
+    }
+}
+
+/// Completes a recovery that an outage interrupted in an earlier pass. `None`: the message may run.
+pub(super) async fn resume<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+) -> Option<Outcome> {
+    let (handler, member) = group.first();
+    let task = member.job.task_mut();
+    if task.in_doubt.is_some() {
+        let resolving = async {
+            let failure = FailureText::new("It was an earlier run, which did not succeed.");
+            let session = worker.session().await?;
+            doubt::handler_committed(worker, group, session, &failure).await
+        };
+        return Box::pin(resolving).await.transpose();
+    }
+    let delay = task
+        .park_until
+        .take()?
+        .checked_duration_since(Instant::now())?;
+    Some(Box::pin(park::park(worker, handler, member, delay)).await)
+}

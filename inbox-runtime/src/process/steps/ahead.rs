@@ -1,0 +1,80 @@
+//! Under backlog, the round trip that ends one transaction also begins the next and makes its claims.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Claim, Claims, InboxDatabase, Session};
+use smallvec::SmallVec;
+
+use super::identify::{Work, gather, lingers_until};
+use crate::process::worker::{Answers, Group, Worker};
+
+/// Gives the worker its next group, if one is complete and may be claimed as `current` ends.
+pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current: &Group<Db>) {
+    let cx = worker.cx;
+    // What needs the session again, or returns to the queue, must not be overtaken.
+    let ends_here = current.is_fresh()
+        && current
+            .members
+            .iter()
+            .all(|member| member.own_outcome.is_none());
+    // Others wait for a pooler's session, and for the lock of a database with one writer.
+    let may_keep_session = !cx.settings.behind_pooler && Db::MAX_CONCURRENCY != Some(1);
+    if !ends_here || !may_keep_session || cx.stop.is_cancelled() {
+        return;
+    }
+    let Some(permit) = cx.exclusive.try_shared() else {
+        return;
+    };
+    let job = cx.queue.try_take(worker.number);
+    match job.and_then(|job| gather(cx, worker.number, job)) {
+        Some(Work::Group(mut next)) if next.is_fresh() && lingers_until(&next).is_none() => {
+            next.permit = Some(permit);
+            worker.next = Some(next);
+        }
+        Some(Work::Group(other)) => other.put_back(cx),
+        Some(Work::Refused(job, _) | Work::NothingDue(job)) => cx.queue.put_back(job),
+        None => {}
+    }
+}
+
+/// The claims of the next group; none if there is no such group.
+#[derive(Default)]
+pub(super) struct NextClaims<'a> {
+    begin: Option<&'a Arc<str>>,
+    claims: SmallVec<[Claim<'a>; 1]>,
+    /// How much longer the round trip may take for them.
+    pub(super) timeout: Duration,
+}
+
+impl<'a> NextClaims<'a> {
+    pub(super) fn of<Db: InboxDatabase>(worker: &'a Worker<'_, Db>) -> Self {
+        worker
+            .next
+            .as_ref()
+            .map_or_else(Self::default, |next| Self {
+                begin: Some(&next.handler.begin),
+                claims: next.claims(worker.cx),
+                timeout: worker.cx.settings.claim_timeout,
+            })
+    }
+
+    pub(super) fn claims(&self) -> Option<Claims<'_>> {
+        Some(Claims {
+            begin: self.begin?,
+            claims: &self.claims,
+        })
+    }
+}
+
+/// Gives the session to the next group if its claims were sent, and else back to the worker.
+pub(super) fn pass_on<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    session: Session<Db>,
+    answers: Option<Answers>,
+) {
+    match answers {
+        Some(answers) => worker.claimed_ahead = Some((session, answers)),
+        None => worker.keep(session),
+    }
+}

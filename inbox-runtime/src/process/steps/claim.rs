@@ -1,0 +1,117 @@
+//! Step 2, claim: begins the transaction by inserting (consumer, message id). A row that exists means "duplicate".
+//!
+//! A crash here rolls the claim back, and the redelivery claims anew.
+
+use std::time::Instant;
+
+use inbox_core::{Counted, InboxDatabase, Session};
+
+use super::skip::compare_duplicates;
+use super::starts::{self, Start};
+use crate::model::Retry;
+use crate::observe::Step;
+use crate::process::worker::{Abort, Barred, Group, Worker};
+
+/// Returns the open transaction. Every member that has a claim in it may be handled.
+pub(crate) async fn claim<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    wait_for_permit(worker, group).await?;
+    let start = starts::count(worker, group).await?;
+    let mut session = insert_claims(worker, group, start).await?;
+    // The claim comes first: other workers do not stop for a message that will not run anyway.
+    if start == Start::Suspect && group.claimed().any(|member| member.stored_copy().is_none()) {
+        worker.roll_back(session).await;
+        Box::pin(starts::count_exclusively(worker, group)).await?;
+        session = insert_claims(worker, group, start).await?;
+    }
+    if group.has_no_claim() {
+        return Ok(session);
+    }
+    tracing::trace!("claimed");
+    group.reach(worker.cx, Step::AfterClaim);
+    if group.is_single() {
+        if let Some(barred) = barred(group) {
+            return Err(Abort::Barred(barred, Box::new(session)));
+        }
+    } else if single_out_known(group) {
+        worker.roll_back(session).await;
+        return Err(Retry::Requeue.into());
+    }
+    compare_duplicates(worker.cx, group, &mut session).await?;
+    Ok(session)
+}
+
+/// Waits while another message runs exclusively. Nothing starts after the shutdown, or for a void delivery.
+async fn wait_for_permit<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+) -> Result<(), Retry> {
+    let cx = worker.cx;
+    group.permit = group.permit.take().or_else(|| cx.exclusive.try_shared());
+    if group.permit.is_none() {
+        Box::pin(worker.rest()).await;
+        group.permit = cx.unless_stopped(cx.exclusive.shared()).await;
+    }
+    if cx.stop.is_cancelled() || group.members[0].job.is_void() {
+        if let Some((session, _)) = worker.claimed_ahead.take() {
+            worker.roll_back(session).await;
+        }
+        return Err(Retry::Requeue);
+    }
+    group.begun = Instant::now();
+    Ok(())
+}
+
+async fn insert_claims<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    start: Start,
+) -> Result<Session<Db>, Retry> {
+    let claimed = match worker.claimed_ahead.take() {
+        Some((session, answers)) => worker.check_claims(session, answers).await,
+        None => {
+            let begin = match start {
+                Start::Ordinary => &group.handler.begin,
+                Start::Suspect => &group.handler.begin_exclusive,
+            };
+            let claims = group.claims(worker.cx);
+            worker.begin(begin, &claims).await
+        }
+    };
+    // Each alone: in halves, the others would wait again and again for the one whose copy is in work elsewhere.
+    let (session, answers) = claimed.map_err(|retry| {
+        if group.is_single() {
+            retry
+        } else {
+            Retry::ALONE
+        }
+    })?;
+    group.note_claims(answers);
+    Ok(session)
+}
+
+/// What keeps a single message from its handler. Asked behind the claim, so that "duplicate" beats every limit.
+fn barred<Db: InboxDatabase>(group: &mut Group<Db>) -> Option<Barred> {
+    let (handler, member) = group.first();
+    let is_exhausted =
+        member.earlier_attempts() >= handler.spec.max_attempts && !handler.counters.seems_broken();
+    member
+        .stored_copy()
+        .or(is_exhausted.then_some(Barred::Exhausted))
+}
+
+/// Sends messages that have a past in the database off alone. Returns whether there were any.
+fn single_out_known<Db: InboxDatabase>(group: &mut Group<Db>) -> bool {
+    let mut found = false;
+    for member in &mut group.members {
+        if let Some(won) = &member.won
+            && (won.kept.is_some() || won.counted != Counted::default())
+        {
+            member.leave(Retry::ALONE);
+            found = true;
+        }
+    }
+    found
+}

@@ -1,0 +1,63 @@
+//! Step 5, commit: claims and effects become durable together.
+//!
+//! After a crash here the claim of the redelivery tells whether they did. An unknown outcome is never acked.
+
+use inbox_core::{CommitOutcome, InboxDatabase, Session};
+
+use super::ahead::{NextClaims, look_ahead, pass_on};
+use super::fence::Fence;
+use crate::connection::timed_out;
+use crate::model::Finished;
+use crate::observe::Step;
+use crate::process::worker::{Abort, Group, Worker};
+
+pub(crate) async fn commit<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &Group<Db>,
+    mut session: Session<Db>,
+    fence: Fence<'_>,
+) -> Result<Finished, Abort<Db>> {
+    group.reach(worker.cx, Step::BeforeCommit);
+    look_ahead(worker, group);
+    let is_durable = worker.next.is_none() || !worker.unacked.may_defer_flush(group.members.len());
+    let answered = {
+        let (request, next) = (fence.request(is_durable), NextClaims::of(worker));
+        // A COMMIT that hangs is given up, never cancelled: that could make it a success that was not replicated.
+        let limit = worker.cx.settings.commit_timeout + next.timeout;
+        tokio::time::timeout(
+            limit,
+            session.fence_and_commit(&request, next.claims().as_ref()),
+        )
+        .await
+    };
+    match answered.unwrap_or_else(|_| (unanswered(&session), None)) {
+        (CommitOutcome::Committed, next_answers) => {
+            group.reach(worker.cx, Step::AfterCommit);
+            if is_durable {
+                worker.unacked.note_flushed();
+            } else {
+                worker.unacked.note_unflushed();
+            }
+            pass_on(worker, session, next_answers);
+            Ok(Finished::Processed)
+        }
+        (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
+        (answer, _) => {
+            // After any other answer, what is open on the session is not ours: it is closed.
+            if matches!(answer, CommitOutcome::Refused(_)) {
+                worker.roll_back(session).await;
+            }
+            Err(Abort::Failed(fence.failure::<Db>(&answer)))
+        }
+    }
+}
+
+fn unanswered<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome {
+    if session.may_have_committed() {
+        CommitOutcome::Unknown(timed_out("COMMIT"))
+    } else {
+        CommitOutcome::Unproven(timed_out(
+            "a statement that the handler gave up waiting for",
+        ))
+    }
+}

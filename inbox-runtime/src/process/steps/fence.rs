@@ -1,0 +1,83 @@
+//! Step 4, fence: proves that the open transaction is still the one that made the claims. `Ok` from a handler does not.
+//!
+//! The database runs the proof in the round trip of COMMIT, which does not happen if the proof fails. Here is what has
+//! to be proven, and what each answer says about the handler.
+
+use inbox_core::{
+    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Session,
+};
+use smallvec::SmallVec;
+
+use crate::process::worker::{Failure, FailureKind, Group};
+
+pub(crate) struct Fence<'a> {
+    claims: SmallVec<[ClaimKey<'a>; 1]>,
+    isolation: Isolation,
+    /// Whether the commit has counted failures to remove.
+    has_counts: bool,
+    /// The error of the handler's last statement, which it did not return.
+    swallowed: Option<String>,
+}
+
+pub(crate) fn fence<'a, Db: InboxDatabase>(
+    group: &'a Group<Db>,
+    session: &Session<Db>,
+) -> Fence<'a> {
+    Fence {
+        claims: group
+            .claimed()
+            .map(|member| member.key(&group.handler))
+            .collect(),
+        isolation: group.handler.spec.isolation,
+        has_counts: group
+            .claimed()
+            .any(|member| member.counted() != Counted::default()),
+        swallowed: session.last_statement_error().map(str::to_owned),
+    }
+}
+
+impl Fence<'_> {
+    /// What the database is asked to prove and commit.
+    pub(super) fn request(&self, is_durable: bool) -> Done<'_> {
+        Done {
+            keys: &self.claims,
+            have_failures: self.has_counts,
+            isolation: self.isolation,
+            is_durable,
+        }
+    }
+
+    /// Explains an answer by which nothing of ours was committed.
+    pub(super) fn failure<Db: InboxDatabase>(&self, answer: &CommitOutcome) -> Failure {
+        let caused_by = |what: &str, error: &sqlx::Error| Failure {
+            cause: Some(Db::classify(error)),
+            ..Failure::of_handler(format!("{what}: {}", FailureText::of_error(error).as_str()))
+        };
+        match answer {
+            CommitOutcome::Aborted => Failure::of_handler(format!(
+                "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
+                 return the error, or run what may fail in `tx.savepoint()`",
+                self.swallowed
+                    .as_deref()
+                    .unwrap_or("the error is not known")
+            )),
+            CommitOutcome::Uneven(depth) => Failure::of_handler(format!(
+                "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
+                 released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
+            )),
+            CommitOutcome::Garbled => Failure::of_handler(
+                "the handler left a statement half-read (a COPY), so the database's answers no longer belong to \
+                 their statements; read it to its end",
+            ),
+            CommitOutcome::Unproven(error) => {
+                caused_by("the transaction could not be checked before COMMIT", error)
+            }
+            CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),
+            CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
+            _ => Failure::of_handler(
+                "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
+                 statement that implies one), or removed or changed its claim; leave both to the runtime",
+            ),
+        }
+    }
+}

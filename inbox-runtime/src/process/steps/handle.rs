@@ -1,0 +1,228 @@
+//! Step 3, handle: decodes and calls the user's function, with a time limit and its panics caught.
+//!
+//! A crash here rolls back claim and effect together.
+
+use std::any::Any;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+
+use futures_util::FutureExt as _;
+use inbox_core::{CallError, ErrorClass, FailureText, InboxDatabase, Incoming, Session};
+use tracing::{Instrument as _, Span};
+
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::model::{Context, Registered, Retry};
+use crate::observe::Step;
+use crate::process::worker::{Abort, Barred, Failure, FailureKind, Group, Member, Worker};
+
+/// Why a call did not succeed.
+enum Unhandled {
+    Failed(Failure),
+    Undecodable(FailureText),
+    /// The messages of a batch at these positions cannot be decoded.
+    SomeUndecodable(Vec<usize>),
+    TimedOut,
+    CutOff,
+}
+
+/// Returns the transaction with the work of every member that still has a claim in it.
+pub(crate) async fn handle<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    mut session: Session<Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    let handled = if group.handler.spec.batch.is_some() && !group.is_single() {
+        call_with_all(worker.cx, group, &mut session).await
+    } else {
+        call_with_each(worker.cx, group, &mut session).await
+    };
+    match handled {
+        Ok(()) if !group.has_no_claim() => return Ok(session),
+        // No handler has run, so the transaction holds nothing but the claim.
+        Err(Unhandled::Undecodable(text)) if group.is_single() => {
+            return Err(Abort::Barred(Barred::Undecodable(text), Box::new(session)));
+        }
+        // It may be in the middle of a statement.
+        Err(Unhandled::TimedOut | Unhandled::CutOff) => session.close().await,
+        _ => worker.roll_back(session).await,
+    }
+    let spec = &group.handler.spec;
+    Err(match handled {
+        Ok(()) => Retry::Requeue.into(),
+        Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
+        Err(Unhandled::Undecodable(text)) => Abort::Failed(Failure::of_handler(text.as_str())),
+        Err(Unhandled::SomeUndecodable(positions)) => {
+            let claimed = group
+                .members
+                .iter_mut()
+                .filter(|member| member.won.is_some());
+            for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
+                member.leave(Retry::ALONE);
+            }
+            Retry::Requeue.into()
+        }
+        Err(Unhandled::TimedOut) => {
+            let text = format!("the handler did not finish within {:?}", spec.timeout);
+            Abort::Failed(Failure::of_handler(text))
+        }
+        Err(Unhandled::CutOff) => {
+            tracing::warn!(
+                handler = spec.name,
+                "the handler was cut off by the shutdown and is rolled back"
+            );
+            worker.cut_off += 1;
+            Abort::Retry(if group.is_single() {
+                Retry::CutOff
+            } else {
+                Retry::Requeue
+            })
+        }
+    })
+}
+
+async fn call_with_all<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Unhandled> {
+    let handler = &*group.handler;
+    let batch: Vec<_> = group
+        .claimed()
+        .map(|member| incoming(cx, handler, member))
+        .collect();
+    let span = tracing::info_span!(
+        "inbox.process_batch",
+        "messaging.consumer.group.name" = handler.consumer.as_str(),
+        "messaging.batch.message_count" = batch.len(),
+    );
+    let called = call(cx, handler, session, &batch).instrument(span).await;
+    group.reach(cx, Step::AfterHandler);
+    called
+}
+
+/// Soon after a failure each message has a savepoint, so that the next one that fails leaves the others alone.
+async fn call_with_each<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Unhandled> {
+    let (handler, is_single) = (&*group.handler, group.is_single());
+    let has_savepoints = !is_single && handler.sharing.wants_savepoints();
+    for member in &mut group.members {
+        if member.won.is_none() {
+            continue;
+        }
+        if has_savepoints {
+            savepoint(session.savepoint()).await?;
+        }
+        let span = if is_single {
+            Span::none()
+        } else {
+            member.span(handler)
+        };
+        let message = [incoming(cx, handler, member)];
+        let called = call(cx, handler, session, &message).instrument(span).await;
+        cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        match called {
+            Err(
+                Unhandled::Undecodable(_)
+                | Unhandled::Failed(Failure {
+                    cause: None | Some(ErrorClass::Statement),
+                    ..
+                }),
+            ) if has_savepoints => {
+                savepoint(session.roll_back_message(member.key(handler))).await?;
+                handler.sharing.note_failure();
+                member.leave(Retry::ALONE);
+            }
+            called => called?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails where a handler has left the transaction unusable.
+async fn savepoint(
+    statement: impl Future<Output = Result<(), sqlx::Error>>,
+) -> Result<(), Unhandled> {
+    let answer = limited(STATEMENT_LIMIT, "a savepoint", statement).await;
+    answer.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
+}
+
+fn incoming<'a, Db: InboxDatabase>(
+    cx: &'a Context<Db>,
+    handler: &'a Registered<Db>,
+    member: &'a Member<Db>,
+) -> Incoming<'a> {
+    Incoming::new(
+        &member.job.envelope,
+        &member.id,
+        &handler.consumer,
+        &member.job.route.source,
+        member.earlier_attempts().saturating_add(1),
+        &cx.state,
+    )
+}
+
+/// One call. All user code runs inside `catch_unwind`: the handler, what it drops, and the `Display` of its error.
+async fn call<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handler: &Registered<Db>,
+    session: &mut Session<Db>,
+    messages: &[Incoming<'_>],
+) -> Result<(), Unhandled> {
+    // Set before the handler is dropped, so that a panic in that drop does not hide it.
+    let mut interrupted = Ok(());
+    let calling = async {
+        let mut returned = Ok(());
+        {
+            let running = pin!(handler.function.call(messages, session.tx()));
+            tokio::select! {
+                biased;
+                result = running => returned = result,
+                () = tokio::time::sleep(handler.spec.timeout) => interrupted = Err(Unhandled::TimedOut),
+                () = cx.cut_off.cancelled() => interrupted = Err(Unhandled::CutOff),
+            }
+        }
+        returned.map_err(|error| classify(error, session, messages.len()))
+    };
+    let called = AssertUnwindSafe(calling).catch_unwind().await;
+    interrupted?;
+    called.unwrap_or_else(|panic| {
+        let text = format!("the handler panicked: {}", panic_text(&*panic));
+        Err(Unhandled::Failed(Failure::of_handler(text)))
+    })
+}
+
+fn classify<Db: InboxDatabase>(
+    error: CallError,
+    session: &Session<Db>,
+    messages: usize,
+) -> Unhandled {
+    Unhandled::Failed(match error {
+        CallError::DecodeSome(positions)
+            if messages > 1 && positions.iter().any(|at| *at < messages) =>
+        {
+            return Unhandled::SomeUndecodable(positions);
+        }
+        CallError::Decode(error) => return Unhandled::Undecodable(FailureText::of_error(&error)),
+        CallError::Handler(error) => {
+            let kind = if error.is_rejected() {
+                FailureKind::Rejected
+            } else {
+                FailureKind::Handler(error.delay())
+            };
+            Failure {
+                cause: session.cause_of(&error),
+                ..Failure::new(kind, &error)
+            }
+        }
+        other => Failure::new(FailureKind::Configuration, &other),
+    })
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    literal.or(formatted).unwrap_or("without a text")
+}

@@ -1,0 +1,134 @@
+//! Step 1, identify: takes jobs from the queue, finds their ids and forms a group. A crash here has written nothing.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::{InboxDatabase, MessageId};
+use smallvec::SmallVec;
+
+use crate::model::{Context, Job, Registered};
+use crate::process::worker::{Group, Member, Refusal, Worker};
+use crate::wait::Taken;
+
+/// What a worker does next.
+pub(crate) enum Work<Db: InboxDatabase> {
+    Group(Group<Db>),
+    /// It becomes a dead letter.
+    Refused(Taken<Job<Db>>, Refusal),
+    /// Its type is ignored, or all its tasks still wait.
+    NothingDue(Taken<Job<Db>>),
+}
+
+/// Waits for work; `None` at the shutdown.
+pub(crate) async fn identify<Db: InboxDatabase>(worker: &mut Worker<'_, Db>) -> Option<Work<Db>> {
+    if let Some(group) = worker.next.take() {
+        return Some(Work::Group(group));
+    }
+    loop {
+        let job = worker.take_job().await?;
+        if let Some(mut work) = gather(worker.cx, worker.number, job) {
+            if let Work::Group(group) = &mut work {
+                linger(worker.cx, worker.number, group).await;
+            }
+            return Some(work);
+        }
+    }
+}
+
+/// The group of a job and of those behind it that fit. `None`: the job is void, or waits for a copy in flight.
+pub(super) fn gather<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    worker: usize,
+    mut job: Taken<Job<Db>>,
+) -> Option<Work<Db>> {
+    if job.is_void() {
+        return None;
+    }
+    if !job.find_due_task() {
+        return Some(Work::NothingDue(job));
+    }
+    let handler = match job.task().handler.clone() {
+        Ok(handler) => handler,
+        Err(why) => return Some(Work::Refused(job, Refusal::NoHandler(why))),
+    };
+    let id = match job.id(handler.spec.id) {
+        Ok(id) => id,
+        Err(problem) => return Some(Work::Refused(job, Refusal::NoId(problem))),
+    };
+    let mut group = Group {
+        limit: limit(cx, &handler, &job),
+        members: SmallVec::from_buf([enter(cx, &handler, id, job)?]),
+        handler,
+        permit: None,
+        begun: Instant::now(),
+    };
+    while group.members.len() < group.limit
+        && let Some(job) = cx.queue.try_take(worker)
+    {
+        offer(cx, &mut group, job);
+    }
+    Some(Work::Group(group))
+}
+
+/// How many messages the group of this job may have.
+fn limit<Db: InboxDatabase>(cx: &Context<Db>, handler: &Registered<Db>, job: &Job<Db>) -> usize {
+    let batch = handler.spec.batch.map(|batch| batch.max);
+    job.group_limit.or(batch).unwrap_or_else(|| {
+        let fair_share = (cx.queue.len() + 1).div_ceil(cx.concurrency.get());
+        let is_ordered = job.ordering_key.is_some();
+        handler.sharing.limit(is_ordered).min(fair_share)
+    })
+}
+
+/// Adds a job to the group. One that does not fit closes the group and stays in the queue, for whoever is idle.
+fn offer<Db: InboxDatabase>(cx: &Context<Db>, group: &mut Group<Db>, job: Taken<Job<Db>>) {
+    let (handler, first) = (&group.handler, &group.members[0].job);
+    // Jobs that may share a transaction have exactly one task.
+    let fits = job.group_limit == first.group_limit
+        && matches!(&job.task().handler, Ok(own) if Arc::ptr_eq(own, handler))
+        && (job.ordering_key.is_some() == first.ordering_key.is_some()
+            || handler.spec.batch.is_some())
+        && !job.is_void();
+    if fits && let Ok(id) = job.id(handler.spec.id) {
+        group.members.extend(enter(cx, handler, id, job));
+    } else {
+        group.limit = group.members.len();
+        cx.queue.put_back(job);
+    }
+}
+
+/// Marks a message as in flight. `None`: a copy of it is, and the job waits for that without holding anything.
+fn enter<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handler: &Registered<Db>,
+    id: MessageId,
+    job: Taken<Job<Db>>,
+) -> Option<Member<Db>> {
+    let identity = (handler.consumer.clone(), id.clone());
+    let (job, guard) = cx.in_flight.enter(identity, job)?;
+    Some(Member {
+        job,
+        id,
+        won: None,
+        own_outcome: None,
+        _in_flight: guard,
+    })
+}
+
+/// Lets a batch fill up for as long as its handler says. Nothing is claimed meanwhile.
+async fn linger<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut Group<Db>) {
+    while let Some(until) = lingers_until(group) {
+        let taking = tokio::time::timeout_at(until.into(), cx.queue.take(worker));
+        match cx.unless_stopped(taking).await {
+            Some(Ok(job)) => offer(cx, group, job),
+            _ => break,
+        }
+    }
+}
+
+/// Until when a batch that is not full waits for more.
+pub(super) fn lingers_until<Db: InboxDatabase>(group: &Group<Db>) -> Option<Instant> {
+    let linger = group.handler.spec.batch?.linger;
+    let waits = !linger.is_zero() && group.is_fresh() && group.members.len() < group.limit;
+    waits.then(|| group.members[0].job.receipt.at + linger)
+}

@@ -1,0 +1,82 @@
+//! Why a transaction did not come to its regular end: what a step hands to `recover`.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{ErrorClass, FailureText, IdProblem, InboxDatabase, Session};
+
+use crate::model::Retry;
+
+pub(crate) enum Abort<Db: InboxDatabase> {
+    /// Rolled back, and nothing is left to do but to try again.
+    Retry(Retry),
+    /// Handlers ran, and the transaction was rolled back or its session closed.
+    Failed(Failure),
+    /// COMMIT got no answer.
+    UnknownCommit(sqlx::Error),
+    /// A single message won its claim, which this session still holds, but must not run.
+    Barred(Barred, Box<Session<Db>>),
+    /// A single message has another payload than the one that was processed under its id.
+    Collision,
+}
+
+impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
+    fn from(retry: Retry) -> Self {
+        Self::Retry(retry)
+    }
+}
+
+/// What keeps a message from its handler.
+pub(crate) enum Barred {
+    /// Its id has an open dead letter.
+    DeadLetter,
+    /// A copy of it is parked.
+    Parked,
+    /// It has used up its attempts.
+    Exhausted,
+    Undecodable(FailureText),
+}
+
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) kind: FailureKind,
+    pub(crate) text: FailureText,
+    /// The class of the database error behind it.
+    pub(crate) cause: Option<ErrorClass>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum FailureKind {
+    /// The handler's, with the delay that it asked for.
+    Handler(Option<Duration>),
+    /// The handler says that the message can never succeed.
+    Rejected,
+    /// A handler's argument cannot be provided.
+    Configuration,
+    /// A statement of ours failed.
+    Infrastructure,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: FailureKind, error: &(dyn std::error::Error + 'static)) -> Self {
+        Self {
+            kind,
+            text: FailureText::of_error(error),
+            cause: None,
+        }
+    }
+
+    pub(crate) fn of_handler(text: impl fmt::Display) -> Self {
+        Self {
+            kind: FailureKind::Handler(None),
+            text: FailureText::new(text),
+            cause: None,
+        }
+    }
+}
+
+/// Why a message cannot even be claimed.
+pub(crate) enum Refusal {
+    NoHandler(String),
+    NoId(IdProblem),
+}

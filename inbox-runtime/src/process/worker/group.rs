@@ -1,0 +1,199 @@
+//! A group: the messages of one handler that share a transaction.
+//!
+//! Only a message that is alone in its group is ever blamed, parked or counted. Whatever needs that returns to the
+//! queue and comes again as a group of one.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::{Claim, ClaimKey, Claimed, Counted, InboxDatabase, Kept, MessageId};
+use smallvec::SmallVec;
+
+use super::abort::Barred;
+use super::report::record;
+use crate::model::{Context, Finished, Identity, Job, Outcome, Registered, Retry};
+use crate::observe::Step;
+use crate::wait::{InFlightGuard, Permit, Taken};
+
+/// Jobs in a worker's hands, in the order in which they came.
+pub(crate) type Jobs<Db> = SmallVec<[Taken<Job<Db>>; 1]>;
+
+/// The answers to the claims of a group, in the order of the claims.
+pub(crate) type Answers = Result<Vec<Claimed>, sqlx::Error>;
+
+pub(crate) struct Group<Db: InboxDatabase> {
+    pub(crate) handler: Arc<Registered<Db>>,
+    /// At least one, in the order in which they came.
+    pub(crate) members: SmallVec<[Member<Db>; 1]>,
+    /// How many there may be.
+    pub(crate) limit: usize,
+    pub(crate) permit: Option<Permit>,
+    /// When the worker turned to it.
+    pub(crate) begun: Instant,
+}
+
+pub(crate) struct Member<Db: InboxDatabase> {
+    pub(crate) job: Taken<Job<Db>>,
+    pub(crate) id: MessageId,
+    /// Its claim in the transaction; a duplicate has none.
+    pub(crate) won: Option<Won>,
+    /// Set when it leaves the group and no longer shares its outcome.
+    pub(crate) own_outcome: Option<Outcome>,
+    pub(crate) _in_flight: InFlightGuard<Identity, Job<Db>>,
+}
+
+/// What the database said with a claim that was won.
+pub(crate) struct Won {
+    pub(crate) counted: Counted,
+    pub(crate) kept: Option<Kept>,
+    /// What the transaction is recognised by afterwards.
+    pub(crate) mark: Option<String>,
+}
+
+impl<Db: InboxDatabase> Member<Db> {
+    pub(crate) fn key<'a>(&'a self, handler: &'a Registered<Db>) -> ClaimKey<'a> {
+        ClaimKey {
+            consumer: handler.consumer.as_str(),
+            message_id: self.id.as_str(),
+        }
+    }
+
+    pub(crate) fn note_claim(&mut self, answer: Claimed) {
+        self.won = match answer {
+            Claimed::Won {
+                counted,
+                kept,
+                mark,
+            } => Some(Won {
+                counted,
+                kept,
+                mark,
+            }),
+            _ => None,
+        };
+    }
+
+    /// Leaves the group, whose transaction has no claim of it any more.
+    pub(crate) fn leave(&mut self, retry: Retry) {
+        self.won = None;
+        self.own_outcome = Some(Err(retry));
+    }
+
+    pub(crate) fn counted(&self) -> Counted {
+        self.won.as_ref().map(|won| won.counted).unwrap_or_default()
+    }
+
+    /// Failures and crashes before this attempt.
+    pub(crate) fn earlier_attempts(&self) -> u32 {
+        let own_start = u32::from(self.job.task().has_open_start);
+        self.counted().all().saturating_sub(own_start)
+    }
+
+    /// The dead letter or the parked copy that stands in its way.
+    pub(crate) fn stored_copy(&self) -> Option<Barred> {
+        match self.won.as_ref()?.kept? {
+            Kept::Dead => Some(Barred::DeadLetter),
+            // The parked row is this very delivery.
+            _ if self.job.receipt.stored_for().is_some() => None,
+            _ => Some(Barred::Parked),
+        }
+    }
+
+    pub(crate) fn span(&self, handler: &Registered<Db>) -> tracing::Span {
+        tracing::info_span!(
+            "inbox.process",
+            "messaging.system" = self.job.route.system,
+            "messaging.message.id" = self.id.as_str(),
+            "messaging.consumer.group.name" = handler.consumer.as_str(),
+            source = self.job.route.source.as_str(),
+        )
+    }
+}
+
+impl<Db: InboxDatabase> Group<Db> {
+    pub(crate) fn is_single(&self) -> bool {
+        self.members.len() == 1
+    }
+
+    /// The first member with its handler: the only one, where the group [is single](Self::is_single).
+    pub(crate) fn first(&mut self) -> (&Registered<Db>, &mut Member<Db>) {
+        (&self.handler, &mut self.members[0])
+    }
+
+    /// Whether its jobs have one consumer and no past. Such jobs are never in a group with others.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.members[0].job.group_limit.is_none()
+    }
+
+    /// The members whose claims are in the transaction.
+    pub(crate) fn claimed(&self) -> impl Iterator<Item = &Member<Db>> {
+        self.members.iter().filter(|member| member.won.is_some())
+    }
+
+    pub(crate) fn has_no_claim(&self) -> bool {
+        self.claimed().next().is_none()
+    }
+
+    /// Claims are made in the order of their ids, so that two transactions never wait for each other's.
+    fn claim_order(&self) -> SmallVec<[usize; 4]> {
+        let mut order: SmallVec<[usize; 4]> = (0..self.members.len()).collect();
+        order.sort_unstable_by_key(|position| self.members[*position].id.as_str());
+        order
+    }
+
+    /// The claims that are about to be sent.
+    pub(crate) fn claims(&self, cx: &Context<Db>) -> SmallVec<[Claim<'_>; 1]> {
+        let claim = |position: usize| {
+            let member = &self.members[position];
+            cx.hook.reach(Step::BeforeClaim, member.id.as_str());
+            Claim::new(member.key(&self.handler), &member.job.envelope)
+        };
+        self.claim_order().into_iter().map(claim).collect()
+    }
+
+    pub(crate) fn note_claims(&mut self, answers: Vec<Claimed>) {
+        for (position, answer) in self.claim_order().into_iter().zip(answers) {
+            self.members[position].note_claim(answer);
+        }
+    }
+
+    /// Shows a test's hook that the claimed members have reached a step.
+    pub(crate) fn reach(&self, cx: &Context<Db>, step: Step) {
+        for member in self.claimed() {
+            cx.hook.reach(step, member.id.as_str());
+        }
+    }
+
+    /// A single message has its span for the whole pass; several have theirs while they are handled.
+    pub(crate) fn span(&self) -> tracing::Span {
+        match self.members.as_slice() {
+            [single] => single.span(&self.handler),
+            _ => tracing::Span::none(),
+        }
+    }
+
+    /// Records the group's outcome in its jobs. They are no longer in flight.
+    pub(crate) fn finish(self, cx: &Context<Db>, outcome: Outcome) -> Jobs<Db> {
+        if self.is_fresh() && outcome.is_ok() {
+            let took = self.begun.elapsed();
+            self.handler.sharing.note_success(self.members.len(), took);
+        }
+        let finish = |mut member: Member<Db>| {
+            let outcome = match (member.own_outcome, outcome) {
+                (Some(own), _) => own,
+                (None, Ok(Finished::Processed)) if member.won.is_none() => Ok(Finished::Duplicate),
+                (None, shared) => shared,
+            };
+            record(cx, &mut member.job, Some(&member.id), outcome);
+            member.job
+        };
+        self.members.into_iter().map(finish).collect()
+    }
+
+    /// Returns its jobs to the queue as they were.
+    pub(crate) fn put_back(self, cx: &Context<Db>) {
+        for job in self.finish(cx, Err(Retry::Requeue)).into_iter().rev() {
+            cx.queue.put_back(job);
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! What the steps work with: a worker with its session, and the group in its hands.
+
+mod abort;
+mod group;
+mod report;
+mod state;
+mod unacked;
+mod verdicts;
+
+pub(super) use abort::{Abort, Barred, Failure, FailureKind, Refusal};
+pub(super) use group::{Answers, Group, Jobs, Member};
+pub(super) use report::{infrastructure, record, report_collision, statement};
+pub(super) use state::Worker;
+pub(crate) use verdicts::hand_back;

@@ -1,0 +1,76 @@
+//! Counts and logs what happens on the way.
+
+use inbox_core::{ClaimKey, FailureText, InboxDatabase, MessageId};
+
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::model::{Context, Finished, Job, Outcome, Retry};
+use crate::observe::Event;
+
+/// Records the outcome of a job's current task: in the counters, in the log and in the job.
+pub(crate) fn record<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    job: &mut Job<Db>,
+    id: Option<&MessageId>,
+    outcome: Outcome,
+) {
+    let (name, event) = match outcome {
+        Ok(Finished::Processed) => ("processed", Some(Event::Processed)),
+        Ok(Finished::Duplicate) => ("duplicate", Some(Event::Duplicate)),
+        Ok(Finished::DeadLetter) => ("dead_letter", Some(Event::DeadLetter)),
+        Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
+        // Counted when it was written, like the failures that end parked or as dead letters.
+        Err(Retry::Failed(_)) => ("retry", None),
+        Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
+        Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
+        Err(Retry::Infrastructure(_)) => ("undecided", Some(Event::Infrastructure)),
+        Err(Retry::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
+        Err(Retry::CutOff | Retry::Requeue | Retry::Regroup(_)) => return job.record(outcome),
+    };
+    let handler = job.task().handler.as_ref().ok();
+    if let Some(event) = event {
+        let counters = handler.map_or(cx.monitor.unrouted(), |handler| &handler.counters);
+        counters.count(event);
+    }
+    tracing::debug!(
+        consumer = handler.map(|handler| handler.consumer.as_str()),
+        message_id = id.map_or("", MessageId::as_str),
+        source = job.route.source.as_str(),
+        outcome = name,
+        why = outcome.err().map(tracing::field::debug),
+        "{}",
+        if outcome.is_ok() {
+            "done"
+        } else {
+            "to be tried again"
+        }
+    );
+    job.record(outcome);
+}
+
+/// Runs statements of ours within their time limit. After an error the caller must drop the session, as `?` does.
+pub(crate) async fn statement<T>(
+    what: &'static str,
+    statements: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, Retry> {
+    let answer = limited(STATEMENT_LIMIT, what, statements).await;
+    answer.map_err(|error| infrastructure(what, &error))
+}
+
+/// A statement of ours failed, which is never the message's fault.
+pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
+    tracing::warn!(
+        error = FailureText::of_error(error).as_str(),
+        "{what} failed; nothing is counted against the message"
+    );
+    Retry::Infrastructure(None)
+}
+
+/// Two payloads came under one id, and the second is dropped.
+pub(crate) fn report_collision(key: ClaimKey<'_>, state_of_the_first: &str) {
+    tracing::error!(
+        consumer = key.consumer,
+        message_id = key.message_id,
+        "another payload under an id that {state_of_the_first}: the id is not unique, or the producer changed the \
+         message between two sends; it is skipped as a duplicate"
+    );
+}

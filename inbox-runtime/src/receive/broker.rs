@@ -1,0 +1,101 @@
+//! Receives from one source of a broker, and opens it again whenever it is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Assignment, InboxDatabase, Source, SourceError};
+
+use super::demands::Demands;
+use super::prefetch::Prefetch;
+use super::routing;
+use crate::model::{Context, Receipt, Route};
+use crate::observe::Watched;
+use crate::wait::backoff;
+
+/// How long a source may take to open, and to stop delivering.
+const OPEN_LIMIT: Duration = Duration::from_secs(30);
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+
+pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
+    pub(crate) source: Box<dyn Source>,
+    pub(crate) route: Route<Db>,
+    pub(crate) demands: Demands,
+    pub(crate) health: Arc<Watched>,
+}
+
+impl<Db: InboxDatabase> BrokerReceiver<Db> {
+    /// Runs until the shutdown, and then until every delivery is settled.
+    pub(crate) async fn run(self, cx: Arc<Context<Db>>) {
+        // Only a delivery resets it: a source that opens and is lost at once keeps its back-off.
+        let mut tries = 0_u32;
+        while let Some(opened) = cx.unless_stopped(self.open(&cx)).await {
+            tries = tries.saturating_add(1);
+            let (what, error) = match opened {
+                Err(error) => ("the source cannot be opened; trying again", error),
+                Ok((assignment, route)) => {
+                    match Self::receive(&cx, assignment, route, &mut tries).await {
+                        Ok(()) => return,
+                        Err(error) => ("the source was lost; opening it again", error),
+                    }
+                }
+            };
+            self.health.note_down(&error);
+            tracing::warn!(
+                source = %self.route.source,
+                system = self.route.system,
+                failures = tries,
+                error = &error as &dyn std::error::Error,
+                "{what}"
+            );
+            if tries > 0 {
+                cx.pause(backoff::reconnect(tries)).await;
+            }
+        }
+    }
+
+    /// Opens the source, unless its broker is now set up so that messages would be lost or processed twice.
+    async fn open(&self, cx: &Context<Db>) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
+        let opening = async {
+            let learned = self.source.learn(&self.demands.needs).await?;
+            let problems = self.demands.unmet(&learned);
+            if !problems.is_empty() {
+                return Err(SourceError::new(problems.join("; ")));
+            }
+            let assignment = self.source.open(cx.prefetch).await?;
+            tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
+            self.health.note_up();
+            Ok((assignment, Arc::new(self.route.with(learned.capabilities))))
+        };
+        let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
+        opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
+    }
+
+    /// Queues what the assignment delivers until it is lost, or until the shutdown.
+    async fn receive(
+        cx: &Context<Db>,
+        mut assignment: Assignment,
+        route: Arc<Route<Db>>,
+        tries: &mut u32,
+    ) -> Result<(), SourceError> {
+        // Of this assignment alone: what an earlier one left behind is void, and may linger.
+        let prefetch = Prefetch::new(cx.prefetch);
+        // The source is asked even while every slot is taken: that is how its loss is noticed.
+        while let Some(next) = cx.unless_stopped(assignment.deliveries.next()).await {
+            let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
+            *tries = 0;
+            let Some(slot) = prefetch.slot().await else {
+                break;
+            };
+            let receipt = Receipt::new(Arc::clone(&assignment.settle), slot, None);
+            cx.queue
+                .push(routing::job(Arc::clone(&route), delivery, receipt));
+        }
+        let stopped = tokio::time::timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
+        if stopped.is_err() {
+            tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
+        }
+        // With the assignment goes the channel that settles its deliveries.
+        prefetch.all_settled().await;
+        Ok(())
+    }
+}

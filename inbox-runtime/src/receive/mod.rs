@@ -1,0 +1,12 @@
+//! From a source to the queue: brokers and the database deliver, and routing makes a job of each delivery.
+
+mod broker;
+mod database;
+mod demands;
+mod leases;
+mod prefetch;
+mod routing;
+
+pub(crate) use broker::BrokerReceiver;
+pub(crate) use database::DatabaseReceiver;
+pub(crate) use demands::{Demands, Storable};

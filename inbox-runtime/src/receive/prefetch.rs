@@ -1,0 +1,32 @@
+//! Bounds the unsettled deliveries of one source. A job holds its slot until it is settled.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+pub(super) struct Prefetch {
+    slots: Arc<Semaphore>,
+    size: u32,
+}
+
+impl Prefetch {
+    pub(super) fn new(size: NonZeroUsize) -> Self {
+        let size = u32::try_from(size.get().min(Semaphore::MAX_PERMITS)).unwrap_or(u32::MAX);
+        let slots = Arc::new(Semaphore::new(size as usize));
+        Self { slots, size }
+    }
+
+    /// Waits for a free slot. Never `None`, as nobody closes the semaphore.
+    pub(super) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).acquire_owned().await.ok()
+    }
+
+    pub(super) fn free(&self) -> usize {
+        self.slots.available_permits()
+    }
+
+    pub(super) async fn all_settled(&self) {
+        let _all = self.slots.acquire_many(self.size).await;
+    }
+}

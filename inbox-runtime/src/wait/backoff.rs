@@ -1,0 +1,32 @@
+//! Delays that double with every try, with jitter.
+
+use std::time::Duration;
+
+/// The delay before the n-th try to reach a server.
+pub(crate) fn reconnect(tries: u32) -> Duration {
+    between(Duration::from_millis(100), Duration::from_secs(5), tries)
+}
+
+/// The delay after the n-th conflict with another transaction.
+pub(crate) fn conflict(tries: u32) -> Duration {
+    between(Duration::from_millis(10), Duration::from_secs(1), tries)
+}
+
+/// The delay after the n-th fault that passes by itself.
+pub(crate) fn temporary(tries: u32) -> Duration {
+    between(Duration::from_millis(200), Duration::from_secs(10), tries)
+}
+
+/// The delay after the n-th fault that a person has to repair.
+pub(crate) fn misconfigured(tries: u32) -> Duration {
+    between(Duration::from_secs(1), Duration::from_secs(60), tries)
+}
+
+/// Between `first * 2^(n-1)` and twice that, and at most `longest`.
+pub(crate) fn between(first: Duration, longest: Duration, n: u32) -> Duration {
+    let step = first
+        .saturating_mul(2_u32.saturating_pow(n.saturating_sub(1)))
+        .min(longest);
+    step.saturating_add(step.mul_f64(fastrand::f64()))
+        .min(longest)
+}
