@@ -7,20 +7,18 @@
 //! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
 //! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
 //!
-//! A new broker is one file or folder here that implements [`Source`](inbox_core::Source),
-//! [`Deliveries`](inbox_core::Deliveries) and [`Settle`](inbox_core::Settle); nothing outside it changes.
+//! An adapter implements [`Source`](inbox_core::Source), [`Deliveries`](inbox_core::Deliveries) and
+//! [`Settle`](inbox_core::Settle); the rest of the runtime knows nothing else of it.
 
-#[cfg(any(feature = "nats", feature = "rabbitmq"))]
-mod address;
+// Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
+// `docs/adapters.md` to add one.
+mod common;
 #[cfg(feature = "kafka")]
-#[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
 mod kafka;
 mod memory;
 #[cfg(feature = "nats")]
-#[cfg_attr(docsrs, doc(cfg(feature = "nats")))]
 mod nats;
 #[cfg(feature = "rabbitmq")]
-#[cfg_attr(docsrs, doc(cfg(feature = "rabbitmq")))]
 mod rabbitmq;
 
 #[cfg(feature = "kafka")]

@@ -12,6 +12,8 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 use rdkafka::{Offset, TopicPartitionList};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::environment::{environment, unique};
 use crate::waiting::eventually;
@@ -213,6 +215,32 @@ impl TestTopic {
         ended.expect("not ended");
     }
 
+    /// Publishes a record to partition 0 without the client, which writes only UTF-8 header names. Returns the broker's
+    /// error code.
+    ///
+    /// # Panics
+    ///
+    /// When the broker does not answer.
+    pub async fn publish_raw(&self, headers: &[(&[u8], &[u8])], payload: &[u8]) -> i16 {
+        let request = [
+            &[0, 0, 0, 3, 0, 0, 0, 1][..], // Produce, version 3, correlation id
+            &[0xff; 6],                    // no client id, no transaction, acks=all
+            &30_000_i32.to_be_bytes(),     // time-out
+            &[0, 0, 0, 1],                 // one topic
+            &sized(self.name.as_bytes())[2..],
+            &[0, 0, 0, 1, 0, 0, 0, 0], // one partition: 0
+            &sized(&record_batch(headers, payload)),
+        ];
+        let mut broker = TcpStream::connect(&self.brokers).await.expect("no broker");
+        broker
+            .write_all(&sized(&request.concat()))
+            .await
+            .expect("not sent");
+        let mut head = vec![0; 22 + self.name.len()];
+        broker.read_exact(&mut head).await.expect("no answer");
+        broker.read_i16().await.expect("no error code")
+    }
+
     async fn send(
         &self,
         producer: &FutureProducer,
@@ -349,6 +377,33 @@ pub fn quick(brokers: &str, topic: &str, group: &str) -> KafkaSource {
         .group(group)
         .set("session.timeout.ms", "6000")
         .set("heartbeat.interval.ms", "500")
+}
+
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
+}
+
+/// A batch of one small record, in Kafka's format 2.
+fn record_batch(headers: &[(&[u8], &[u8])], payload: &[u8]) -> Vec<u8> {
+    let varint = |n: usize| match n * 2 {
+        zigzag @ ..128 => vec![zigzag as u8],
+        zigzag => vec![zigzag as u8 | 0x80, (zigzag >> 7) as u8],
+    };
+    let field = |bytes: &[u8]| [&varint(bytes.len()), bytes].concat();
+    // No attributes, no deltas, no key.
+    let mut record = [vec![0, 0, 0, 1], field(payload), varint(headers.len())].concat();
+    for (name, value) in headers {
+        record.extend([field(name), field(value)].concat());
+    }
+    // No attributes, no timestamps, no producer, one record.
+    let body = [&[0; 6][..], &[0xff; 30], &[0, 0, 0, 1], &field(&record)].concat();
+    let crc32c = !body.iter().fold(!0, |crc, byte| {
+        (0..8).fold(crc ^ u32::from(*byte), |crc: u32, _| {
+            (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78)
+        })
+    });
+    let batch = [&[0xff; 4][..], &[2], &crc32c.to_be_bytes(), &body].concat();
+    [vec![0; 8], sized(&batch)].concat()
 }
 
 fn admin(brokers: &str) -> AdminClient<DefaultClientContext> {

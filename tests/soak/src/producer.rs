@@ -32,7 +32,9 @@ pub(crate) struct Producer {
 impl Producer {
     pub(crate) fn new(amqp: &str, queues: Vec<String>, counts: Arc<Counts>) -> Self {
         Self {
-            publisher: RabbitMq::new(amqp).publisher().confirm_limit(CONFIRM_LIMIT),
+            publisher: RabbitMq::new(amqp)
+                .publisher()
+                .confirm_timeout(CONFIRM_LIMIT),
             queues,
             counts,
         }

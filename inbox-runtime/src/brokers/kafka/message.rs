@@ -1,4 +1,4 @@
-//! A record of Kafka as an envelope, and the other way round.
+//! Kafka records as envelopes, and back.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,20 +6,20 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 use rdkafka::message::{Header, Headers as _, Message, OwnedHeaders};
 
-/// The headers that stand for what AMQP has properties for: Kafka has none.
+use crate::brokers::common::property;
+
+/// Kafka has no message properties, so they travel in headers.
 pub(super) const ID: &str = "message-id";
 pub(super) const TYPE: &str = "message-type";
 const CORRELATION_ID: &str = "correlation-id";
 const CONTENT_TYPE: &str = "content-type";
 
-/// What orders records among each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderedBy {
     Key,
     Partition,
 }
 
-/// The record as its producer made it.
 pub(super) fn envelope(
     record: &impl Message,
     ordered_by: OrderedBy,
@@ -32,17 +32,16 @@ pub(super) fn envelope(
         .into_iter()
         .flat_map(|headers| headers.iter())
     {
-        // Without a value it is as good as absent.
         if let Some(value) = header.value {
             envelope
                 .headers
                 .push(header.key, Bytes::copy_from_slice(value));
         }
     }
-    envelope.id = single(&envelope, ID);
-    envelope.message_type = single(&envelope, type_header);
-    envelope.content_type = single(&envelope, CONTENT_TYPE);
-    envelope.correlation_id = single(&envelope, CORRELATION_ID);
+    envelope.id = property(&envelope.headers, &[ID]);
+    envelope.message_type = property(&envelope.headers, &[type_header]);
+    envelope.content_type = property(&envelope.headers, &[CONTENT_TYPE]);
+    envelope.correlation_id = property(&envelope.headers, &[CORRELATION_ID]);
     envelope.key = match ordered_by {
         OrderedBy::Key => record.key().map(key),
         OrderedBy::Partition => Some(format!("{}/{}", record.topic(), record.partition())),
@@ -56,21 +55,7 @@ pub(super) fn envelope(
     envelope
 }
 
-/// A header that has one value, and that is text. What is ambiguous is no property; as a header it is still there.
-fn single(envelope: &Envelope, name: &str) -> Option<String> {
-    let mut values = envelope
-        .headers
-        .iter()
-        .filter(|(other, _)| *other == name)
-        .map(|(_, value)| value);
-    let value = values.next()?;
-    if values.any(|other| other != value) {
-        return None;
-    }
-    std::str::from_utf8(value).ok().map(str::to_owned)
-}
-
-/// Keys that are no text, or that a database could not store as text, stay apart as hex digits.
+/// A key that a database cannot store as text is hex-encoded, so that different keys stay different.
 fn key(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text.to_owned(),
@@ -85,7 +70,6 @@ fn key(bytes: &[u8]) -> String {
     }
 }
 
-/// The headers of a record to publish.
 pub(super) fn headers(envelope: &Envelope) -> Result<OwnedHeaders, String> {
     let mut headers = OwnedHeaders::new();
     for (key, value) in envelope.headers.iter() {
@@ -105,7 +89,7 @@ pub(super) fn headers(envelope: &Envelope) -> Result<OwnedHeaders, String> {
             continue;
         };
         let mut is_there = false;
-        for (_, value) in envelope.headers.iter().filter(|(name, _)| *name == key) {
+        for value in envelope.headers.get_all(key) {
             if value != property.as_bytes() {
                 return Err(format!(
                     "its header `{key}` and the property that this header stands for have different values"

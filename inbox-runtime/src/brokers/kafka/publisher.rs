@@ -1,24 +1,24 @@
+//! Publishing to Kafka, with an idempotent producer and delivery reports.
+
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{BoxError, Envelope, PublishError, Publisher};
-use rdkafka::client::ClientContext;
-use rdkafka::config::{FromClientConfigAndContext as _, RDKafkaLogLevel};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::config::FromClientConfigAndContext as _;
+use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 
-use super::{Kafka, Settings, is_on, message, refused};
+use super::broker::{Kafka, Settings, is_on, refused};
+use super::context::Context;
+use super::message;
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, lock};
 
-/// How long a delivery report may take.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
-
-/// What a publisher sets where nobody else does.
 const DEFAULTS: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
     ("acks", "all"),
-    // The partition that Kafka's own producers choose for a key.
+    // The same partition for a key as the Java producer chooses.
     ("partitioner", "murmur2_random"),
     // A topic that is not known after this time does not exist.
     ("topic.metadata.propagation.max.ms", "5000"),
@@ -26,9 +26,9 @@ const DEFAULTS: [(&str, &str); 4] = [
 
 /// Publishes to a Kafka cluster and waits for the delivery reports; made by [`Kafka::publisher`].
 ///
-/// The destination is a topic. A message counts as published when all in-sync replicas have it (`acks=all`), and the
-/// producer is idempotent: what it repeats by itself is stored once. One that has no report counts as not published,
-/// although it may have arrived. It connects with its first message; clones share the client.
+/// The destination is a topic. A message is published once all in-sync replicas have it (`acks=all`); the producer is
+/// idempotent, so its own retries are stored once. A message without a report counts as not published, although it may
+/// have arrived. The publisher connects with its first message; clones share the client.
 ///
 /// [`Envelope::key`] is the record's key, which decides the partition as Kafka's own producers do. Id, type, content
 /// type and correlation id are headers: `message-id`, `message-type`, `content-type`, `correlation-id`.
@@ -36,37 +36,24 @@ const DEFAULTS: [(&str, &str); 4] = [
 pub struct KafkaPublisher {
     cluster: Kafka,
     settings: Settings,
-    confirm_limit: Duration,
+    confirm_timeout: Duration,
     producer: Arc<Mutex<Option<FutureProducer<Context>>>>,
 }
 
-#[derive(Clone)]
-struct Context;
-
-impl ClientContext for Context {
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
-        super::log(level, facility, line);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(%error, reason, "Kafka");
-    }
-
-    fn stats_raw(&self, statistics: &[u8]) {
-        tracing::debug!(statistics = %String::from_utf8_lossy(statistics), "librdkafka");
+impl Kafka {
+    /// A publisher that waits for the delivery reports.
+    #[must_use]
+    pub fn publisher(&self) -> KafkaPublisher {
+        KafkaPublisher {
+            cluster: self.clone(),
+            settings: Settings::default(),
+            confirm_timeout: CONFIRM_TIMEOUT,
+            producer: Arc::default(),
+        }
     }
 }
 
 impl KafkaPublisher {
-    pub(super) fn new(cluster: Kafka) -> Self {
-        Self {
-            cluster,
-            settings: Settings::default(),
-            confirm_limit: CONFIRM_LIMIT,
-            producer: Arc::default(),
-        }
-    }
-
     /// A setting of librdkafka for this publisher, for example `compression.type` or `linger.ms`.
     #[must_use]
     pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
@@ -75,17 +62,17 @@ impl KafkaPublisher {
         self
     }
 
-    /// Gives a message up when it has no delivery report in time. The default is 30 seconds.
+    /// How long to wait for a delivery report. The default is 30 seconds.
     #[must_use]
-    pub fn confirm_limit(mut self, limit: Duration) -> Self {
-        self.confirm_limit = limit;
+    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
+        self.confirm_timeout = limit;
         self.producer = Arc::default();
         self
     }
 
     fn producer(&self) -> Result<FutureProducer<Context>, BoxError> {
-        let mut place = self.producer.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(producer) = &*place {
+        let mut slot = lock(&self.producer);
+        if let Some(producer) = &*slot {
             return Ok(producer.clone());
         }
         if let Some((name, value)) = self.setting(&["enable.idempotence"])
@@ -98,15 +85,44 @@ impl KafkaPublisher {
         {
             return Err(contradiction(name, value).into());
         }
-        let limit = self.confirm_limit.as_millis().to_string();
+        let limit = self.confirm_timeout.as_millis().to_string();
         let mut defaults = DEFAULTS.to_vec();
         defaults.push(("message.timeout.ms", &limit));
-        let config = self.cluster.client(&defaults, &self.settings);
-        // Makes threads and connects in the background.
-        let producer = FutureProducer::from_config_and_context(&config, Context)
+        let config = self.cluster.config(&defaults, &self.settings);
+        // Does not block: it connects in the background.
+        let producer = FutureProducer::from_config_and_context(&config, Context::default())
             .map_err(|error| refused(&error))?;
-        *place = Some(producer.clone());
+        *slot = Some(producer.clone());
         Ok(producer)
+    }
+
+    async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
+        let producer = self.producer()?;
+        let mut record = FutureRecord::to(destination)
+            .payload(&envelope.payload[..])
+            .headers(message::headers(envelope)?);
+        record.key = envelope.key.as_deref();
+        record.timestamp = envelope.published_at.and_then(message::timestamp);
+        let Err((error, _)) = producer.send(record, self.confirm_timeout).await else {
+            return Ok(());
+        };
+        Err(match error.rdkafka_error_code() {
+            Some(Code::UnknownTopicOrPartition | Code::UnknownTopic | Code::InvalidTopic) => {
+                Unpublished::Unroutable
+            }
+            Some(
+                code @ (Code::MessageSizeTooLarge
+                | Code::InvalidMessageSize
+                | Code::MessageBatchTooLarge
+                | Code::InvalidRecord
+                | Code::TopicAuthorizationFailed
+                | Code::PolicyViolation),
+            ) => {
+                tracing::warn!(destination, reason = %code, "the message is refused");
+                Unpublished::Refused
+            }
+            _ => error.into(),
+        })
     }
 
     fn setting(&self, names: &[&str]) -> Option<(&str, &str)> {
@@ -125,7 +141,7 @@ impl fmt::Debug for KafkaPublisher {
         f.debug_struct("KafkaPublisher")
             .field("cluster", &self.cluster)
             .field("settings", &self.settings)
-            .field("confirm_limit", &self.confirm_limit)
+            .field("confirm_timeout", &self.confirm_timeout)
             .finish_non_exhaustive()
     }
 }
@@ -133,46 +149,8 @@ impl fmt::Debug for KafkaPublisher {
 #[async_trait]
 impl Publisher for KafkaPublisher {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let named = || destination.to_owned();
-        let failed = |source: BoxError| PublishError::Failed {
-            destination: named(),
-            source,
-        };
-        let producer = self.producer().map_err(failed)?;
-        let headers = message::headers(envelope).map_err(|problem| failed(problem.into()))?;
-        let mut record = FutureRecord::to(destination)
-            .payload(&envelope.payload[..])
-            .headers(headers);
-        if let Some(key) = &envelope.key {
-            record = record.key(key.as_str());
-        }
-        record.timestamp = envelope.published_at.and_then(message::timestamp);
-        match producer.send(record, self.confirm_limit).await {
-            Ok(_) => Ok(()),
-            Err((error, _)) => Err(match error.rdkafka_error_code() {
-                Some(
-                    RDKafkaErrorCode::UnknownTopicOrPartition
-                    | RDKafkaErrorCode::UnknownTopic
-                    | RDKafkaErrorCode::InvalidTopic,
-                ) => PublishError::Unroutable {
-                    destination: named(),
-                },
-                Some(
-                    code @ (RDKafkaErrorCode::MessageSizeTooLarge
-                    | RDKafkaErrorCode::InvalidMessageSize
-                    | RDKafkaErrorCode::MessageBatchTooLarge
-                    | RDKafkaErrorCode::InvalidRecord
-                    | RDKafkaErrorCode::TopicAuthorizationFailed
-                    | RDKafkaErrorCode::PolicyViolation),
-                ) => {
-                    tracing::warn!(destination, reason = %code, "the message is refused");
-                    PublishError::Refused {
-                        destination: named(),
-                    }
-                }
-                _ => failed(error.into()),
-            }),
-        }
+        let sent = self.send(destination, envelope).await;
+        sent.map_err(|why| why.at(destination))
     }
 }
 

@@ -1,48 +1,44 @@
+//! Kafka topics as a source: the options, their checks, and joining the group.
+
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdSource, Learned, Needs, Settle, SettleError,
-    SettleToken, Source, SourceError, Verdict,
-};
+use inbox_core::{Assignment, Capabilities, IdSource, Learned, Needs, Source, SourceError};
 use rdkafka::config::ClientConfig;
 
-use super::consumer::{self, Member};
+use super::broker::{Kafka, Settings, is_on, refused};
+use super::member::Options;
 use super::message::{ID, OrderedBy, TYPE};
-use super::state::{Membership, Shared};
-use super::{Kafka, Settings, is_on, refused, topic};
+use super::{assignment, topic};
+use crate::brokers::common::id_options;
 
-/// What a topic may be called.
 const LONGEST_TOPIC: usize = 249;
 
-/// How long a partition that moves away waits for the handlers in work.
-const REVOKE_WAIT: Duration = Duration::from_secs(10);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The smallest `max.poll.interval.ms`, in milliseconds: the client is polled at least four times a second, and a
-/// revoked partition gets half of the interval to finish what is in work.
+/// revoked partition gets half of the interval to finish what is in flight.
 const SHORTEST_POLL_INTERVAL: u64 = 5_000;
 
-/// What a source sets where nobody else does.
 const DEFAULTS: [(&str, &str); 8] = [
     ("enable.auto.commit", "false"),
     ("enable.auto.offset.store", "false"),
     ("auto.offset.reset", "earliest"),
     ("partition.assignment.strategy", "cooperative-sticky"),
-    // The client's own prefetch is beyond ours: enough for the next moment, not a hundred thousand messages.
+    // librdkafka buffers on top of our prefetch, by default 100,000 messages.
     ("queued.min.messages", "1000"),
     ("queued.max.messages.kbytes", "8192"),
-    // How soon it fetches again after that was full; its own second would starve a busy partition.
+    // The default of one second after a full buffer would starve a busy partition.
     ("fetch.queue.backoff.ms", "10"),
     ("max.poll.interval.ms", "300000"),
 ];
 
 /// Topics of a Kafka cluster as a source of messages; made by [`Kafka::topic`].
 ///
-/// Each time it is opened it joins its consumer group as a new member. Offsets are committed by the source alone, and
-/// only those of records that are done together with everything before them in their partition.
+/// Each time it is opened, it joins its consumer group as a new member. Of each partition it commits only the
+/// contiguous prefix of records that are done.
 ///
 /// # What becomes of a record
 ///
@@ -61,18 +57,17 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # What comes again
 ///
-/// Kafka has neither delays nor redelivery. The runtime holds what shall wait for a moment and parks in the database
-/// what shall wait for longer, so no partition stands still. What the group gives to another member before it was
-/// committed is delivered there, and found to be processed if it was.
+/// Kafka has neither delays nor redelivery. The runtime keeps short delays in memory and parks a message in the
+/// database for long ones, so no partition stalls. Uncommitted records of a partition that moves are delivered again to
+/// the new owner, which skips those that were processed.
 ///
-/// A message may have ended its process, so the starts of what was in work when one died are counted. To know these
-/// records from all others, the metadata of each committed offset say up to where records may have been started, and a
-/// record is delivered only when the group knows that. Where they say nothing, because offsets were set by hand, the first
-/// records count as started, as many as the prefetch.
+/// A message can crash its process, so starts are counted for records that were in flight during a crash. To identify
+/// them, the metadata of each committed offset says how far records may have been started, and none is delivered beyond
+/// that. Without this metadata (offsets set by hand), one prefetch of records counts as started.
 ///
-/// A partition whose log has become shorter than what was read of it (the topic was deleted and made again, or a broker lost
-/// its end) is read again from there. Delete a topic only while nobody consumes it all the same: where the new one has as
-/// many records by the time that the client asks for more, it goes on in the middle, and nobody can tell.
+/// If a partition's log shrinks below what was read (the topic was recreated, or a broker lost its tail), it is read
+/// again from there. Still, delete a topic only while nobody consumes it: if the new one has grown past the old offset
+/// by the next fetch, the client continues in the middle, and this cannot be detected.
 ///
 /// # Compressed records
 ///
@@ -81,10 +76,10 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # Rebalances
 ///
-/// When a partition moves away, nothing more of it is started, handlers in work get [`revoke_wait`](Self::revoke_wait) to
-/// end, what is done is committed, and then it goes. A partition that was lost (the group took this member for dead) is
-/// not committed. The default `partition.assignment.strategy` is `cooperative-sticky`, which moves no more than
-/// necessary; all members of a group need the same.
+/// When a partition is revoked, none of its records starts any more, running handlers get
+/// [`revoke_timeout`](Self::revoke_timeout) to finish, and the offset is committed. A partition that was lost, because
+/// the group evicted this member, is not committed. The default `partition.assignment.strategy` is
+/// `cooperative-sticky`; all members of a group need the same.
 ///
 /// # Outages
 ///
@@ -99,16 +94,22 @@ pub struct KafkaSource {
     type_header: String,
     ordered_by: OrderedBy,
     skips_null_bodies: bool,
-    revoke_wait: Duration,
+    revoke_timeout: Duration,
     largest_payload: Option<u64>,
     replay_window: Option<Duration>,
 }
 
-impl KafkaSource {
-    pub(super) fn new(cluster: Kafka, topics: Vec<String>) -> Self {
-        Self {
-            cluster,
-            topics,
+impl Kafka {
+    /// A source that consumes the topic `name`; it needs a [`group`](KafkaSource::group).
+    pub fn topic(&self, name: impl Into<String>) -> KafkaSource {
+        self.topics([name])
+    }
+
+    /// A source that consumes several topics as one.
+    pub fn topics<T: Into<String>>(&self, names: impl IntoIterator<Item = T>) -> KafkaSource {
+        KafkaSource {
+            cluster: self.clone(),
+            topics: names.into_iter().map(Into::into).collect(),
             settings: Settings::default(),
             id_sources: vec![
                 IdSource::CloudEvents,
@@ -118,12 +119,14 @@ impl KafkaSource {
             type_header: TYPE.to_owned(),
             ordered_by: OrderedBy::Key,
             skips_null_bodies: false,
-            revoke_wait: REVOKE_WAIT,
+            revoke_timeout: REVOKE_TIMEOUT,
             largest_payload: None,
             replay_window: None,
         }
     }
+}
 
+impl KafkaSource {
     /// The consumer group, which shares the partitions and remembers how far they are done. Required.
     #[must_use]
     pub fn group(self, name: impl Into<String>) -> Self {
@@ -137,23 +140,11 @@ impl KafkaSource {
         self
     }
 
-    /// Looks for a message's id in these places, in this order.
-    ///
-    /// The default: the CloudEvents attribute `id`, then the headers `message-id` and `id`. Name only places that the
-    /// producer fills once per message and repeats on every retry. [`IdSource::Property`] is the header `message-id`.
-    #[must_use]
-    pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
-        self.id_sources = places.into_iter().collect();
-        self
-    }
+    id_options!(
+        "the CloudEvents attribute `id`, the headers `message-id` (also [`IdSource::Property`]) and `id`."
+    );
 
-    /// Looks for a message's id in this header and nowhere else.
-    #[must_use]
-    pub fn id_header(self, name: impl Into<String>) -> Self {
-        self.id_from([IdSource::Header(name.into())])
-    }
-
-    /// The header that says the type of a message; a CloudEvent says it by itself. The default is `message-type`.
+    /// The header that holds the message type, unless the message is a CloudEvent. The default is `message-type`.
     #[must_use]
     pub fn type_header(mut self, name: impl Into<String>) -> Self {
         self.type_header = name.into();
@@ -170,33 +161,33 @@ impl KafkaSource {
         self
     }
 
-    /// Passes over records without a body (tombstones of a compacted topic): they count as done, and no handler sees
-    /// them.
+    /// Skips records without a body (tombstones of a compacted topic): they count as done, and no handler sees them.
     #[must_use]
     pub const fn skip_null_bodies(mut self) -> Self {
         self.skips_null_bodies = true;
         self
     }
 
-    /// How long a partition that the group gives to another member waits for handlers in work; 10 seconds, and never
-    /// more than half of `max.poll.interval.ms`. The whole group waits meanwhile. A handler that takes longer may still
-    /// commit; its message comes again at the other member and is a duplicate there.
+    /// How long a revoked partition waits for running handlers, and the group with it. The default is 10 seconds; the
+    /// maximum is half of `max.poll.interval.ms`. A handler that takes longer may still commit; the new owner then
+    /// skips its message as a duplicate.
     #[must_use]
-    pub const fn revoke_wait(mut self, wait: Duration) -> Self {
-        self.revoke_wait = wait;
+    pub const fn revoke_timeout(mut self, wait: Duration) -> Self {
+        self.revoke_timeout = wait;
         self
     }
 
-    /// How far back the group's offsets are ever set, instead of the topic's `retention.ms` and `segment.ms`, which are
-    /// asked for at the start: an operator's promise. Needed for topics that keep records for ever, such as compacted ones.
+    /// Your promise of how far back the group's offsets are ever reset. Replaces the topic's `retention.ms` +
+    /// `segment.ms` in the check of the retention. Required for topics that keep records for ever, such as compacted
+    /// ones.
     #[must_use]
     pub const fn replay_window(mut self, window: Duration) -> Self {
         self.replay_window = Some(window);
         self
     }
 
-    /// The largest payload that the topic takes, in bytes, instead of its `max.message.bytes`, which is asked for at the
-    /// start. The start is refused when the database could not keep such a message.
+    /// The largest payload in bytes; by default the topic's `max.message.bytes`. The inbox refuses to start if the
+    /// database could not store such a message.
     #[must_use]
     pub const fn largest_payload(mut self, bytes: u64) -> Self {
         self.largest_payload = Some(bytes);
@@ -209,11 +200,11 @@ impl KafkaSource {
 
     fn config(&self) -> ClientConfig {
         let mut defaults = DEFAULTS.to_vec();
-        // The brokers assign by themselves there.
+        // With this protocol the brokers choose the assignment.
         if self.setting(&["group.protocol"]) == Some(("group.protocol", "consumer")) {
             defaults.retain(|(name, _)| *name != "partition.assignment.strategy");
         }
-        self.cluster.client(&defaults, &self.settings)
+        self.cluster.config(&defaults, &self.settings)
     }
 
     fn milliseconds(&self, name: &str, default: u64) -> Duration {
@@ -227,7 +218,7 @@ impl KafkaSource {
         self.milliseconds("max.poll.interval.ms", 300_000)
     }
 
-    /// What is wrong with the settings that decide about loss.
+    /// Settings that would lose or needlessly repeat records.
     fn setting_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         for names in [
@@ -316,9 +307,9 @@ impl Source for KafkaSource {
             )),
             Some(_) => {}
         }
-        if self.revoke_wait.is_zero() {
+        if self.revoke_timeout.is_zero() {
             problems.push(
-                "`revoke_wait` of a Kafka source is zero, so each rebalance would repeat what is in work: give it some \
+                "`revoke_timeout` of a Kafka source is zero, so each rebalance would repeat what is in flight: give it some \
                  seconds"
                     .to_owned(),
             );
@@ -336,10 +327,10 @@ impl Source for KafkaSource {
         if self.replay_window.is_some() && self.largest_payload.is_some() {
             return Ok(Learned::new(capabilities));
         }
-        let config = self.cluster.client(&[], &Settings::default());
-        let topics = topic::ask(self.cluster.clone(), config, self.topics.clone()).await?;
+
+        let topics = topic::describe(self.cluster.clone(), self.topics.clone()).await?;
         if self.replay_window.is_none() {
-            capabilities.redelivery_window = topics.kept_for;
+            capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
         }
         if self.largest_payload.is_none() {
@@ -349,7 +340,7 @@ impl Source for KafkaSource {
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        let member = Member {
+        let options = Options {
             cluster: self.cluster.clone(),
             config: self.config(),
             topics: self.topics.clone(),
@@ -357,64 +348,10 @@ impl Source for KafkaSource {
             ordered_by: self.ordered_by,
             type_header: self.type_header.clone(),
             skips_null_bodies: self.skips_null_bodies,
-            revoke_wait: self.revoke_wait.min(self.poll_interval() / 2),
-            outage_limit: self.milliseconds("session.timeout.ms", 45_000),
+            revoke_timeout: self.revoke_timeout.min(self.poll_interval() / 2),
+            session_timeout: self.milliseconds("session.timeout.ms", 45_000),
         };
-        let shared = consumer::join(member).await?;
-        let membership = Arc::new(Membership(Arc::clone(&shared)));
-        Ok(Assignment {
-            deliveries: Box::new(KafkaDeliveries(Arc::clone(&membership))),
-            settle: Arc::new(KafkaSettle(membership)),
-        })
-    }
-}
-
-struct KafkaDeliveries(Arc<Membership>);
-
-impl KafkaDeliveries {
-    fn shared(&self) -> &Shared {
-        &self.0.0
-    }
-}
-
-#[async_trait]
-impl Deliveries for KafkaDeliveries {
-    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
-        self.shared().next().await
-    }
-
-    /// Returns when what is done is committed; with nothing in work, when the group is left.
-    async fn stop(&mut self) {
-        self.shared().stop();
-        self.shared().stopped().await;
-    }
-}
-
-impl Drop for KafkaDeliveries {
-    fn drop(&mut self) {
-        // Nobody takes what would be fetched.
-        self.shared().stop();
-    }
-}
-
-struct KafkaSettle(Arc<Membership>);
-
-#[async_trait]
-impl Settle for KafkaSettle {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
-        self.0.0.settle(&verdicts).await
-    }
-
-    fn is_gone(&self) -> bool {
-        self.0.0.lock().is_gone()
-    }
-
-    fn is_void(&self, token: &SettleToken) -> bool {
-        let is_void = self.0.0.lock().is_void(token);
-        if is_void {
-            self.0.0.wake_poller();
-        }
-        is_void
+        assignment::new(options).await
     }
 }
 
@@ -478,7 +415,7 @@ mod tests {
                 source().set("session.timeout.ms", "soon"),
                 "`session.timeout.ms` = `soon`",
             ),
-            (source().revoke_wait(Duration::ZERO), "revoke_wait"),
+            (source().revoke_timeout(Duration::ZERO), "revoke_timeout"),
         ] {
             let problems = source.problems();
             assert_eq!(problems.len(), 1, "{says}: {problems:?}");

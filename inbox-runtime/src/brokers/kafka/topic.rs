@@ -1,50 +1,45 @@
-//! What the brokers say of a topic.
+//! Reads the retention and the largest message size of topics from the brokers.
 
 use std::time::Duration;
 
 use inbox_core::SourceError;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
-use rdkafka::config::ClientConfig;
 use rdkafka::consumer::BaseConsumer;
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::Kafka;
+use super::broker::{Kafka, Settings, refused};
 
-/// How long the brokers may take to answer: start-up does not wait much longer, and wants to hear why they did not.
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
+/// Shorter than start-up waits, so that the cause of a time-out can still be reported.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a source needs to know of its topics.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Topics {
     /// For how long a record can be read again.
-    pub(super) kept_for: Option<Duration>,
+    pub(super) retention: Option<Duration>,
     pub(super) largest_payload: Option<u64>,
 }
 
 /// Asks for the settings of topics.
 ///
-/// On a thread for blocking work: making and closing a client waits for threads of its own.
-pub(super) async fn ask(
-    cluster: Kafka,
-    config: ClientConfig,
-    names: Vec<String>,
-) -> Result<Topics, SourceError> {
+/// Runs on a blocking thread, because creating and closing a client blocks.
+pub(super) async fn describe(cluster: Kafka, names: Vec<String>) -> Result<Topics, SourceError> {
+    let config = cluster.config(&[], &Settings::default());
     let runtime = tokio::runtime::Handle::current();
-    let asking = move || {
+    let describing = move || {
         let client: AdminClient<DefaultClientContext> = config
             .create()
-            .map_err(|error| SourceError::new(super::refused(&error)))?;
+            .map_err(|error| SourceError::new(refused(&error)))?;
         let topics: Vec<_> = names
             .iter()
             .map(|name| ResourceSpecifier::Topic(name))
             .collect();
-        let options = AdminOptions::new().request_timeout(Some(ANSWER_LIMIT));
+        let options = AdminOptions::new().request_timeout(Some(ANSWER_TIMEOUT));
         let answers = runtime
             .block_on(client.describe_configs(&topics, &options))
             .map_err(|error| match config.create::<BaseConsumer>() {
                 Ok(other) => cluster.unreachable(&other, &error),
-                Err(error) => SourceError::new(super::refused(&error)),
+                Err(error) => SourceError::new(refused(&error)),
             })?;
         let mut found = Topics::default();
         for (name, answer) in names.iter().zip(answers) {
@@ -52,7 +47,7 @@ pub(super) async fn ask(
         }
         Ok(found)
     };
-    tokio::task::spawn_blocking(asking)
+    tokio::task::spawn_blocking(describing)
         .await
         .unwrap_or_else(|error| Err(SourceError::caused("the brokers were not asked", error)))
 }
@@ -80,14 +75,14 @@ impl Topics {
         };
         // A compacted topic keeps the last record of each key for ever.
         let is_compacted = value("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
-        let kept_for = if is_compacted {
+        let retention = if is_compacted {
             Some(Duration::MAX)
         } else {
-            // Whole segments are deleted, by the time of their last record, and one takes records for `segment.ms`.
+            // A segment is written for `segment.ms`, and deleted only when its last record has expired.
             let segment = time("segment.ms").unwrap_or_default();
             time("retention.ms").map(|retention| retention.saturating_add(segment))
         };
-        self.kept_for = self.kept_for.max(kept_for);
+        self.retention = self.retention.max(retention);
         let largest = value("max.message.bytes").and_then(|bytes| bytes.parse().ok());
         self.largest_payload = self.largest_payload.max(largest);
     }
@@ -129,7 +124,7 @@ mod tests {
             ]),
         );
         topics.add("c", Err(RDKafkaErrorCode::TopicAuthorizationFailed));
-        assert_eq!(topics.kept_for, Some(Duration::from_secs(69)));
+        assert_eq!(topics.retention, Some(Duration::from_secs(69)));
         assert_eq!(topics.largest_payload, Some(7));
     }
 
@@ -145,7 +140,7 @@ mod tests {
         ] {
             let mut topics = Topics::default();
             topics.add("a", topic(entries));
-            assert_eq!(topics.kept_for, Some(Duration::MAX), "{entries:?}");
+            assert_eq!(topics.retention, Some(Duration::MAX), "{entries:?}");
         }
     }
 }

@@ -1,17 +1,16 @@
-//! What one assignment has taken and asked for, so that it never has more than its prefetch.
+//! Counts an assignment's deliveries and open requests, so that it stays within its prefetch.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use async_nats::Subject;
 
-/// The deliveries of one assignment, and the room that is left.
 #[derive(Debug)]
 pub(super) struct Leases {
     prefetch: usize,
-    /// Deliveries that nobody settles yet, by the numbers of their tokens.
+    /// By token.
     unsettled: BTreeMap<u64, Lease>,
-    /// Deliveries whose settle is on its way.
+    /// Settles that the server has not confirmed yet.
     settling: usize,
     /// Messages that were asked for and have not come.
     requested: usize,
@@ -35,8 +34,8 @@ impl Leases {
         }
     }
 
-    /// How many messages to ask for now. One by one they would cost a request each, so while some are still to come, it is
-    /// nothing or at least half of what may be taken.
+    /// How many messages to pull now. To save requests, while one is open the next waits until half of the prefetch is
+    /// free.
     pub(super) fn wanted(&self) -> Option<usize> {
         let taken = self.unsettled.len() + self.settling + self.requested;
         let room = self.prefetch.saturating_sub(taken);
@@ -44,12 +43,12 @@ impl Leases {
         (room > 0 && is_enough).then_some(room)
     }
 
-    pub(super) const fn note_requested(&mut self, messages: usize) {
+    pub(super) const fn on_requested(&mut self, messages: usize) {
         self.requested += messages;
     }
 
     /// So many of the messages asked for will not come.
-    pub(super) const fn note_expired(&mut self, messages: usize) {
+    pub(super) const fn on_expired(&mut self, messages: usize) {
         self.requested = self.requested.saturating_sub(messages);
     }
 
@@ -58,25 +57,23 @@ impl Leases {
         self.requested > 0
     }
 
-    pub(super) fn take(&mut self, number: u64, reply: Subject, now: Instant) {
+    pub(super) fn take(&mut self, number: u64, reply: Subject, renewed: Instant) {
         self.requested = self.requested.saturating_sub(1);
-        let renewed = now;
         self.unsettled.insert(number, Lease { reply, renewed });
     }
 
-    /// Gives the delivery to whoever settles it; `None`: it is of another assignment, or was settled before.
+    /// Returns the ack subject; `None` if the token is void.
     pub(super) fn settle(&mut self, number: u64) -> Option<Subject> {
         let lease = self.unsettled.remove(&number)?;
         self.settling += 1;
         Some(lease.reply)
     }
 
-    /// The settle of a delivery has come to its end.
-    pub(super) const fn note_settled(&mut self) {
+    pub(super) const fn on_settled(&mut self) {
         self.settling = self.settling.saturating_sub(1);
     }
 
-    /// Calls `renew` for the deliveries that were not renewed for `age`; it answers whether it did.
+    /// Calls `renew`, which returns whether it succeeded, for each lease that is at least `age` old.
     pub(super) fn renew(
         &mut self,
         age: Duration,
@@ -109,29 +106,29 @@ mod tests {
     fn no_more_is_asked_for_than_there_is_room() {
         let mut leases = Leases::new(4);
         assert_eq!(leases.wanted(), Some(4));
-        leases.note_requested(4);
+        leases.on_requested(4);
         assert_eq!(leases.wanted(), None);
         take(&mut leases, 1..=4);
-        assert_eq!(leases.wanted(), None, "all are in work");
+        assert_eq!(leases.wanted(), None, "all are in flight");
         assert_eq!(leases.settle(2), Some(subject(2)));
         assert_eq!(leases.wanted(), None, "the server does not know it yet");
-        leases.note_settled();
+        leases.on_settled();
         assert_eq!(leases.wanted(), Some(1));
-        leases.note_requested(1);
+        leases.on_requested(1);
         leases.settle(1);
-        leases.note_settled();
+        leases.on_settled();
         assert_eq!(leases.wanted(), None, "a request of one would be wasteful");
         leases.settle(3);
-        leases.note_settled();
+        leases.on_settled();
         assert_eq!(leases.wanted(), Some(2));
     }
 
     #[test]
     fn what_did_not_come_is_asked_for_again() {
         let mut leases = Leases::new(4);
-        leases.note_requested(4);
+        leases.on_requested(4);
         take(&mut leases, [1]);
-        leases.note_expired(3);
+        leases.on_expired(3);
         assert!(!leases.is_waiting());
         assert_eq!(leases.wanted(), Some(3));
     }
@@ -139,7 +136,7 @@ mod tests {
     #[test]
     fn a_delivery_is_settled_once() {
         let mut leases = Leases::new(2);
-        leases.note_requested(2);
+        leases.on_requested(2);
         take(&mut leases, [7]);
         assert_eq!(leases.settle(7), Some(subject(7)));
         assert_eq!(leases.settle(7), None);
@@ -150,11 +147,11 @@ mod tests {
     fn a_prefetch_of_one_works() {
         let mut leases = Leases::new(1);
         assert_eq!(leases.wanted(), Some(1));
-        leases.note_requested(1);
+        leases.on_requested(1);
         take(&mut leases, [1]);
         assert_eq!(leases.wanted(), None);
         leases.settle(1);
-        leases.note_settled();
+        leases.on_settled();
         assert_eq!(leases.wanted(), Some(1));
     }
 
@@ -163,7 +160,7 @@ mod tests {
         let age = Duration::from_secs(1);
         let now = Instant::now();
         let mut leases = Leases::new(4);
-        leases.note_requested(3);
+        leases.on_requested(3);
         for number in 1..=2 {
             leases.take(number, subject(number), now);
         }

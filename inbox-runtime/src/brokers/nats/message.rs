@@ -7,20 +7,22 @@ use async_nats::header::{HeaderName, HeaderValue};
 use bytes::Bytes;
 use inbox_core::{Envelope, Headers};
 
-/// The header by which JetStream itself knows copies of a message, for some minutes.
+use crate::brokers::common::property;
+
+/// The header of JetStream's own short-lived deduplication.
 pub(super) const MESSAGE_ID: &str = "Nats-Msg-Id";
 
-/// Headers for what other brokers have properties for. A producer may write them in either way.
+/// NATS has no message properties, so they travel in headers, in either spelling.
 const TYPE: [&str; 2] = ["type", "Type"];
 const CONTENT_TYPE: [&str; 2] = ["content-type", "Content-Type"];
 const CORRELATION_ID: [&str; 2] = ["correlation-id", "Correlation-Id"];
 
-/// What the server says of a delivery, in the subject that its ack goes to.
+/// A delivery's metadata, from its ack subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Delivered {
     /// How often it was delivered, this one included.
     pub(super) times: u64,
-    /// Its place in the stream: for people, never an id.
+    /// For logs only; never a message id.
     pub(super) sequence: u64,
     /// When the stream stored it.
     pub(super) stored_at: Option<SystemTime>,
@@ -49,13 +51,12 @@ impl Delivered {
     }
 }
 
-/// The message as its producer made it.
 pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Headers) -> Envelope {
     let mut envelope = Envelope::new(payload).key(subject);
-    envelope.id = one_of(&headers, &[MESSAGE_ID]);
-    envelope.message_type = one_of(&headers, &TYPE);
-    envelope.content_type = one_of(&headers, &CONTENT_TYPE);
-    envelope.correlation_id = one_of(&headers, &CORRELATION_ID);
+    envelope.id = property(&headers, &[MESSAGE_ID]);
+    envelope.message_type = property(&headers, &TYPE);
+    envelope.content_type = property(&headers, &CONTENT_TYPE);
+    envelope.correlation_id = property(&headers, &CORRELATION_ID);
     envelope.headers = headers;
     if envelope.type_name().is_none() {
         envelope.message_type = envelope.key.clone();
@@ -63,7 +64,7 @@ pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Header
     envelope
 }
 
-/// What the client has read. It keeps no order of arrival; one that is always the same is the next best.
+/// Sorted by name, because the client's map has no stable order.
 pub(super) fn read(map: &HeaderMap) -> Headers {
     let mut names: Vec<_> = map.iter().collect();
     names.sort_unstable_by(|(one, _), (other, _)| {
@@ -77,15 +78,6 @@ pub(super) fn read(map: &HeaderMap) -> Headers {
         }
     }
     headers
-}
-
-/// The value of a header, unless there are several that differ: which of them is meant, nobody knows.
-fn one_of(headers: &Headers, names: &[&str]) -> Option<String> {
-    let mut values = names.iter().flat_map(|name| headers.get_all(name));
-    let first = values.next()?;
-    let is_one = values.all(|other| other == first);
-    let text = std::str::from_utf8(first).ok().filter(|_| is_one);
-    text.map(str::to_owned)
 }
 
 /// The headers of a message to publish, with its properties.

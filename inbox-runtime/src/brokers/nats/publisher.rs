@@ -1,16 +1,17 @@
+//! Publishing to JetStream, with its acknowledgements.
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Request, RequestErrorKind};
 use async_trait::async_trait;
-use inbox_core::{BoxError, Envelope, PublishError, Publisher, SourceError};
+use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 
-use super::api::{self, ApiError};
-use super::{Connection, Nats, message};
-
-/// How long a stream may take to store a message.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
+use super::broker::Nats;
+use super::connection::{self, ApiError, Connection};
+use super::message;
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
 
 /// Publishes to subjects of JetStream and waits until a stream has stored the message; made by [`Nats::publisher`].
 ///
@@ -25,68 +26,61 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct JetStreamPublisher {
     broker: Nats,
-    confirm_limit: Duration,
+    confirm_timeout: Duration,
     connection: Arc<tokio::sync::Mutex<Option<Connection>>>,
 }
 
-impl JetStreamPublisher {
-    pub(super) fn new(broker: Nats) -> Self {
-        Self {
-            broker,
-            confirm_limit: CONFIRM_LIMIT,
+impl Nats {
+    /// A publisher that waits until a stream has stored the message. Connects with its first one.
+    #[must_use]
+    pub fn publisher(&self) -> JetStreamPublisher {
+        JetStreamPublisher {
+            broker: self.clone(),
+            confirm_timeout: CONFIRM_TIMEOUT,
             connection: Arc::default(),
         }
     }
+}
 
-    /// Gives a message up when no stream has confirmed it in time. The default is 30 seconds.
+impl JetStreamPublisher {
+    /// How long to wait for a stream's acknowledgement. The default is 30 seconds.
     #[must_use]
-    pub const fn confirm_limit(mut self, limit: Duration) -> Self {
-        self.confirm_limit = limit;
+    pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
+        self.confirm_timeout = limit;
         self
     }
 
     async fn connection(&self) -> Result<Connection, SourceError> {
-        let mut place = self.connection.lock().await;
-        if let Some(connection) = place.as_ref().filter(|connection| !connection.is_lost()) {
+        let mut slot = self.connection.lock().await;
+        if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_lost()) {
             return Ok(connection.clone());
         }
-        *place = None;
-        Ok(place.insert(self.broker.connect().await?).clone())
+        *slot = None;
+        Ok(slot.insert(self.broker.connect().await?).clone())
     }
 
-    async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let failed = |source: BoxError| PublishError::Failed {
-            destination: destination.to_owned(),
-            source,
-        };
-        let headers = message::headers(envelope).map_err(|problem| failed(problem.into()))?;
+    async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
+        let headers = message::headers(envelope)?;
         if destination.contains(['*', '>']) {
-            let problem = "a subject to publish to has no wildcards: name the very subject";
-            return Err(failed(problem.into()));
+            return Err("a subject to publish to has no wildcards: name the very subject".into());
         }
-        let connection = self
-            .connection()
-            .await
-            .map_err(|error| failed(error.into()))?;
+        let connection = self.connection().await?;
         let request = Request::new()
             .headers(headers)
             .payload(envelope.payload.clone())
-            .timeout(Some(self.confirm_limit));
+            .timeout(Some(self.confirm_timeout));
         let subject = destination.to_owned();
         let answer = connection.client.send_request(subject, request).await;
         let answer = answer.map_err(|error| match error.kind() {
-            RequestErrorKind::NoResponders => PublishError::Unroutable {
-                destination: destination.to_owned(),
-            },
-            _ => failed(format!("{error}{}", connection.complaint.in_brackets()).into()),
+            RequestErrorKind::NoResponders => Unpublished::Unroutable,
+            _ => format!("{error}{}", connection.last_error).into(),
         })?;
-        match api::read(&answer.payload) {
+        match connection::read(&answer.payload) {
             Ok(confirm) if confirm["seq"].is_u64() => Ok(()),
-            // Somebody answers on this subject, and it is no stream.
-            Ok(_) | Err(ApiError::Failed(_)) => Err(failed(
-                "what answered there is no stream of JetStream".into(),
-            )),
-            Err(refused) => Err(failed(refused.into())),
+            Ok(_) | Err(ApiError::Failed(_)) => {
+                Err("what answered there is no stream of JetStream".into())
+            }
+            Err(refused) => Err(refused.into()),
         }
     }
 }
@@ -94,7 +88,8 @@ impl JetStreamPublisher {
 #[async_trait]
 impl Publisher for JetStreamPublisher {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        self.send(destination, envelope).await
+        let sent = self.send(destination, envelope).await;
+        sent.map_err(|why| why.at(destination))
     }
 }
 
@@ -102,7 +97,7 @@ impl fmt::Debug for JetStreamPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JetStreamPublisher")
             .field("broker", &self.broker)
-            .field("confirm_limit", &self.confirm_limit)
+            .field("confirm_timeout", &self.confirm_timeout)
             .finish_non_exhaustive()
     }
 }

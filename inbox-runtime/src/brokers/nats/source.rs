@@ -1,3 +1,5 @@
+//! A JetStream consumer as a source: its options, their checks, and finding or creating it.
+
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,32 +9,30 @@ use async_trait::async_trait;
 use inbox_core::{Assignment, Capabilities, IdSource, Learned, Needs, Source, SourceError};
 use serde_json::json;
 
-use super::api::ApiError;
-use super::consumer::{ConsumerDeclaration, Found};
-use super::deliveries::{self, Terms};
-use super::unreadable::{self, Unreadable};
-use super::{Connection, Nats, is_name, message};
+use super::broker::{Nats, is_name};
+use super::connection::{ApiError, Connection, ConsumerId};
+use super::consumer::ConsumerInfo;
+use super::declaration::ConsumerDeclaration;
+use super::session::Session;
+use super::{assignment, message, unreadable};
+use crate::brokers::common::id_options;
 
-/// How long a message may wait at the server for its retry. It keeps one of `max_ack_pending` meanwhile, so what has to wait
-/// for longer waits in the database.
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
 /// A durable pull consumer of a JetStream stream as a source of messages; made by [`Nats::consumer`].
 ///
-/// Each time it is opened it makes a connection of its own. The client would reconnect by itself, but an assignment ends
-/// with its connection, and the runtime opens the next one: so nothing is asked for that nobody waits for, and no delivery
-/// is settled that others have by then. What was unsettled comes again after the consumer's `ack_wait`.
+/// Each time it is opened, it makes a connection of its own. When that is lost, the runtime opens the source again;
+/// stale acks and pull requests are never carried over. Unsettled messages come again after the consumer's `ack_wait`.
 ///
 /// # What becomes of a message
 ///
-/// It is acked when the inbox has committed it, has found it committed, or keeps it in its own table: as a dead letter, or
-/// parked for a retry. The inbox waits for the server's answer to each ack. A message that cannot be handled is acked too,
-/// once the dead letter is committed, and is never terminated, since the table has all that JetStream would forget.
+/// It is acked once it is processed, found to be a duplicate, parked or dead-lettered, and the inbox waits for the
+/// server to confirm each ack. A message is never terminated: the dead letter keeps all that JetStream would forget.
 ///
-/// A message whose handler failed is handed back with a delay where that is at most a minute, else it is parked; one that
-/// could not be tried (an outage, a copy in work elsewhere) is held. The messages that are in work, or wait for a worker,
-/// never number more than the prefetch, and the server is told in time that work goes on, so that it delivers none of them
-/// to somebody else ([`without_extension`](Self::without_extension)). A handler that hangs is ended by its own `timeout`.
+/// After a handler's failure, a message is handed back if its delay is at most a minute, and parked otherwise. One that
+/// could not be tried (an outage, a copy in flight elsewhere) is delayed in memory. At most the prefetch is in flight,
+/// and the source extends the `ack_wait` of these messages (see [`without_extension`](Self::without_extension)). A
+/// handler that hangs is ended by its own `timeout`.
 ///
 /// # The envelope
 ///
@@ -44,41 +44,41 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 ///
 /// # What is checked
 ///
-/// When the inbox is built, and whenever the source is opened: the stream and the consumer are there; the consumer pulls, is
-/// durable, acks explicitly, delivers whole messages; its `max_deliver` is unlimited or above `max_attempts` of the handlers
-/// (each crash takes one delivery more, and what used it up is stuck, so leave it unlimited where you can; where it is not,
-/// failures are held or parked instead of handed back); its `max_ack_pending` holds the prefetch; a consumer that is
-/// [declared](Self::declare) is as declared. A stream with limits can be read again for as long as it keeps a message
-/// (`max_age`), which the inbox has to outlast: see [`replay_window`](Self::replay_window).
-/// While it runs, the source looks at its consumer once in each `ack_wait`, and is opened anew when that was changed or made
-/// again.
+/// At start-up and whenever the source is opened: stream and consumer exist; the consumer is a durable pull consumer
+/// with explicit acks and whole payloads; `max_ack_pending` is at least the prefetch; a [declared](Self::declare)
+/// consumer matches its declaration; and the inbox's retention outlasts the stream's `max_age` (see
+/// [`replay_window`](Self::replay_window)). `max_deliver` must exceed the handlers' `max_attempts` and is best
+/// unlimited, because every crash uses up a delivery; with a limit, retries are delayed in memory or parked instead of
+/// handed back. Once per `ack_wait` the source checks whether the consumer was changed or recreated, and reopens if so.
 ///
 /// # Odd headers
 ///
-/// The client reads headers that are UTF-8, with names as NATS writes them, and cuts white space off the ends of their
-/// values. A message with others costs the connection, and with it a delivery of all that is in work, once: the source then
-/// asks for it in another way and delivers it with its headers as they are.
+/// The client accepts only UTF-8 headers with valid names, and trims their values. Any other message breaks the
+/// connection once, so everything in flight is redelivered. The source then fetches that message through the JSON API
+/// and delivers it with its raw headers.
 #[derive(Debug, Clone)]
 pub struct JetStreamSource {
     broker: Nats,
-    stream: String,
-    consumer: String,
+    consumer: ConsumerId,
     declaration: Option<ConsumerDeclaration>,
     id_sources: Vec<IdSource>,
     is_extended: bool,
     longest_delay: Duration,
     replay_window: Option<Duration>,
     orders_by_subject: bool,
-    /// Whether the last assignment ended by a loss, perhaps of a message that the client cannot read.
+    /// The last assignment was lost, perhaps to a message that the client cannot read.
     was_lost: Arc<AtomicBool>,
 }
 
-impl JetStreamSource {
-    pub(super) fn new(broker: Nats, stream: String, consumer: String) -> Self {
-        Self {
-            broker,
-            stream,
-            consumer,
+impl Nats {
+    /// A source of the messages that the durable pull consumer `name` delivers of `stream`.
+    pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> JetStreamSource {
+        JetStreamSource {
+            broker: self.clone(),
+            consumer: ConsumerId {
+                stream: stream.into(),
+                name: name.into(),
+            },
             declaration: None,
             id_sources: vec![
                 IdSource::Header(message::MESSAGE_ID.to_owned()),
@@ -91,7 +91,9 @@ impl JetStreamSource {
             was_lost: Arc::default(),
         }
     }
+}
 
+impl JetStreamSource {
     /// Makes the consumer when the source is opened, if it is not there. Without this it must exist. The stream must exist
     /// in any case.
     #[must_use]
@@ -100,170 +102,108 @@ impl JetStreamSource {
         self
     }
 
-    /// Looks for a message's id in these places, in this order.
-    ///
-    /// The default: the header `Nats-Msg-Id`, the CloudEvents attribute `id`. Name only places that the producer fills once
-    /// per message and repeats on every retry.
-    #[must_use]
-    pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
-        self.id_sources = places.into_iter().collect();
-        self
-    }
+    id_options!("the header `Nats-Msg-Id`, the CloudEvents attribute `id`.");
 
-    /// Looks for a message's id in this header and nowhere else.
-    #[must_use]
-    pub fn id_header(self, name: impl Into<String>) -> Self {
-        self.id_from([IdSource::Header(name.into())])
-    }
-
-    /// Does not tell the server that work goes on. What is not settled within the consumer's `ack_wait`, the time in which it
-    /// waited for a worker included, is delivered again, here or elsewhere; the inbox makes that harmless, and it costs the
-    /// work. The start is refused when a handler may run for longer than `ack_wait`.
+    /// Does not extend `ack_wait`. A message that is not settled in time, including its wait for a worker, is
+    /// redelivered, which is safe but wasteful. The inbox refuses to start if a handler may run for longer than
+    /// `ack_wait`.
     #[must_use]
     pub const fn without_extension(mut self) -> Self {
         self.is_extended = false;
         self
     }
 
-    /// The longest delay for which the server keeps a message that is tried again; what has to wait for longer is held, or
-    /// parked in the database. The default is a minute, since such a message keeps one of the consumer's `max_ack_pending`.
+    /// The longest retry delay that is left to the server; longer ones wait in memory or in the database. The default
+    /// is a minute, because a delayed message counts towards `max_ack_pending`.
     #[must_use]
     pub const fn longest_delay(mut self, delay: Duration) -> Self {
         self.longest_delay = delay;
         self
     }
 
-    /// How far back messages are ever read again: by a consumer that is made anew, or is set back. It counts where the stream
-    /// keeps its messages for longer than that, or for ever; without it nobody can know, and the inbox has to remember its
-    /// messages for as long as the stream does.
+    /// Your promise of how far back the stream is ever replayed, by a new or reset consumer. Without it, the inbox's
+    /// retention must outlast the stream's `max_age`.
     #[must_use]
     pub const fn replay_window(mut self, window: Duration) -> Self {
         self.replay_window = Some(window);
         self
     }
 
-    /// The subject says which messages belong together (`orders.ACCOUNT`): those with the same one go to one worker, one
-    /// after another, unless their handler has an `order_by` of its own. Not the default, since most subjects name a kind of
-    /// message.
+    /// Uses the subject (`orders.ACCOUNT`) as the ordering key, unless the handler has an `order_by`. Not the default,
+    /// because most subjects name a kind of message.
     #[must_use]
     pub const fn ordered_by_subject(mut self) -> Self {
         self.orders_by_subject = true;
         self
     }
 
-    /// The stream and the consumer as the server has them.
-    async fn find(&self, connection: &Connection) -> Result<Option<Found>, SourceError> {
-        let jetstream = &connection.jetstream;
-        let stream = jetstream
-            .ask(&format!("STREAM.INFO.{}", self.stream), None)
-            .await;
-        let stream = stream.map_err(|error| {
-            if error.is_no_stream() {
-                SourceError::new(format!(
-                    "there is no stream `{}`: create it, or correct its name or the domain given to `Nats`",
-                    self.stream
-                ))
-            } else {
-                self.failed("the stream cannot be looked at", &error, connection)
-            }
-        })?;
-        let asked = format!("CONSUMER.INFO.{}.{}", self.stream, self.consumer);
-        let consumer = match jetstream.ask(&asked, None).await {
-            Ok(consumer) => consumer,
-            Err(error) if error.is_no_consumer() => return Ok(None),
-            Err(error) => {
-                return Err(self.failed("the consumer cannot be looked at", &error, connection));
-            }
+    /// The consumer and its stream as the server has them.
+    async fn look_up(
+        &self,
+        connection: &Connection,
+        if_missing: IfMissing,
+    ) -> Result<ConsumerInfo, SourceError> {
+        let id = &self.consumer;
+        let failed = |what: &str, error: ApiError| {
+            SourceError::new(format!(
+                "the {id}: {what} ({error}){}",
+                connection.last_error
+            ))
         };
-        let found = Found::new(
+        let verb = format!("STREAM.INFO.{}", id.stream);
+        let stream = match connection.request(&verb, None).await {
+            Err(error) if error.is_no_stream() => {
+                return Err(SourceError::new(format!(
+                    "there is no stream `{}`: create it, or correct its name or the domain given to `Nats`",
+                    id.stream
+                )));
+            }
+            answer => answer.map_err(|error| failed("the stream cannot be looked at", error))?,
+        };
+        let mut consumer = connection.consumer_info(id).await;
+        if consumer.as_ref().is_err_and(ApiError::is_no_consumer) {
+            let declaration = self.declaration.as_ref().ok_or_else(|| self.missing())?;
+            let declared = json!({
+                "stream_name": id.stream,
+                "config": declaration.config(&id.name),
+                // From 2.10 on, this leaves a consumer alone that another process has just created.
+                "action": "create",
+            });
+            consumer = match if_missing {
+                IfMissing::Assume => Ok(declared),
+                IfMissing::Create => {
+                    let verb = format!("CONSUMER.DURABLE.CREATE.{}", id.path());
+                    let created = connection.request(&verb, Some(&declared)).await;
+                    created.map_err(|error| failed("it cannot be made as declared", error))?;
+                    connection.consumer_info(id).await
+                }
+            };
+        }
+        let consumer =
+            consumer.map_err(|error| failed("the consumer cannot be looked at", error))?;
+        let max_payload = connection.client.server_info().max_payload as u64;
+        let info = ConsumerInfo::new(
             stream["config"].clone(),
             consumer["config"].clone(),
-            largest(connection),
+            max_payload,
         );
-        Ok(Some(found.created(consumer["created"].clone())))
-    }
-
-    /// What the source would find once it has made its consumer.
-    async fn foresee(
-        &self,
-        connection: &Connection,
-        declaration: &ConsumerDeclaration,
-    ) -> Result<Found, SourceError> {
-        let stream = connection
-            .jetstream
-            .ask(&format!("STREAM.INFO.{}", self.stream), None)
-            .await;
-        let stream = stream
-            .map_err(|error| self.failed("the stream cannot be looked at", &error, connection))?;
-        let consumer = declaration.config(&self.consumer);
-        Ok(Found::new(
-            stream["config"].clone(),
-            consumer,
-            largest(connection),
-        ))
-    }
-
-    async fn create(
-        &self,
-        connection: &Connection,
-        declaration: &ConsumerDeclaration,
-    ) -> Result<(), SourceError> {
-        let body = json!({
-            "stream_name": self.stream,
-            "config": declaration.config(&self.consumer),
-            // From 2.10 on: another process may have made it meanwhile, and it is not to be changed.
-            "action": "create",
-        });
-        let verb = format!("CONSUMER.DURABLE.CREATE.{}.{}", self.stream, self.consumer);
-        match connection.jetstream.ask(&verb, Some(&body)).await {
-            Ok(_) => Ok(()),
-            Err(error) => Err(self.failed("it cannot be made as declared", &error, connection)),
-        }
-    }
-
-    /// What the client cannot read among the unacked messages. If that cannot be known, the next loss brings here again.
-    async fn unreadable(&self, connection: &Connection, most: NonZeroUsize) -> Vec<Unreadable> {
-        let (stream, consumer) = (&self.stream, &self.consumer);
-        let found = unreadable::find(&connection.jetstream, stream, consumer, most.get()).await;
-        match found {
-            Ok(found) => {
-                if !found.is_empty() {
-                    tracing::warn!(
-                        stream,
-                        consumer,
-                        messages = found.len(),
-                        "messages with headers that the client of NATS cannot read cost a connection"
-                    );
-                }
-                found
-            }
-            Err(error) => {
-                tracing::warn!(stream, consumer, %error, "unacked messages cannot be looked at");
-                Vec::new()
-            }
-        }
-    }
-
-    fn failed(&self, what: &str, error: &ApiError, connection: &Connection) -> SourceError {
-        let said = connection.complaint.in_brackets();
-        SourceError::new(format!(
-            "the consumer `{}` of the stream `{}`: {what} ({error}){said}",
-            self.consumer, self.stream
-        ))
+        Ok(info.created(consumer["created"].clone()))
     }
 
     fn missing(&self) -> SourceError {
         SourceError::new(format!(
-            "there is no consumer `{}` of the stream `{}`: create it, correct its name, or let the source make it with \
+            "there is no {}: create it, correct its name, or let the source make it with \
              `.declare(ConsumerDeclaration::new())`",
-            self.consumer, self.stream
+            self.consumer
         ))
     }
 }
 
-/// The largest message that the server takes, in bytes.
-fn largest(connection: &Connection) -> u64 {
-    u64::try_from(connection.client.server_info().max_payload).unwrap_or(u64::MAX)
+/// What to do about a declared consumer that does not exist yet.
+enum IfMissing {
+    /// Checking the configuration must not change the server.
+    Assume,
+    Create,
 }
 
 #[async_trait]
@@ -275,17 +215,20 @@ impl Source for JetStreamSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .longest_delay(self.longest_delay)
-            // Held deliveries cost the server nothing, and where `max_deliver` is limited each one counts.
+            // Towards `max_deliver`.
             .counts_hand_backs(true)
             .counts_deliveries(true)
             .settle_setting("ack_wait")
             .redelivery_setting("max_age")
             .orders_by_key(self.orders_by_subject);
-        let waits = self.declaration.as_ref().map(ConsumerDeclaration::waits);
+        let ack_wait = self
+            .declaration
+            .as_ref()
+            .map(ConsumerDeclaration::ack_wait_or_default);
         if self.is_extended {
-            capabilities.lease = waits;
+            capabilities.lease = ack_wait;
         } else {
-            capabilities.settle_window = waits;
+            capabilities.settle_window = ack_wait;
         }
         capabilities
     }
@@ -296,7 +239,8 @@ impl Source for JetStreamSource {
 
     fn problems(&self) -> Vec<String> {
         let mut problems = self.broker.problems();
-        for (what, name) in [("stream", &self.stream), ("consumer", &self.consumer)] {
+        let ConsumerId { stream, name } = &self.consumer;
+        for (what, name) in [("stream", stream), ("consumer", name)] {
             if !is_name(name) {
                 problems.push(format!(
                     "`{}` cannot be the name of a JetStream {what}: change it in `Nats::consumer`",
@@ -305,53 +249,36 @@ impl Source for JetStreamSource {
             }
         }
         if let Some(declaration) = &self.declaration {
-            problems.extend(declaration.problems(&self.consumer));
+            problems.extend(declaration.problems(&self.consumer.name));
         }
         problems
     }
 
     async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
         let connection = self.broker.connect().await?;
-        let found = match (self.find(&connection).await?, &self.declaration) {
-            (Some(found), _) => found,
-            (None, Some(declaration)) => self.foresee(&connection, declaration).await?,
-            (None, None) => return Err(self.missing()),
-        };
-        let capabilities = found.refine(self.capabilities(), self.is_extended, self.replay_window);
-        let problems = found.problems(&self.consumer, self.declaration.as_ref(), needs);
+        let info = self.look_up(&connection, IfMissing::Assume).await?;
+        let capabilities = info.refine(self.capabilities(), self.is_extended, self.replay_window);
+        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), needs);
         Ok(Learned::new(capabilities).problems(problems))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let connection = self.broker.connect().await?;
-        let mut found = self.find(&connection).await?;
-        if let (None, Some(declaration)) = (&found, &self.declaration) {
-            self.create(&connection, declaration).await?;
-            found = self.find(&connection).await?;
-        }
-        let found = found.ok_or_else(|| self.missing())?;
-        // Whoever opens it without having asked is not to lose messages either.
+        let info = self.look_up(&connection, IfMissing::Create).await?;
+        // Checked again, because a caller need not have called `learn`.
         let needs = Needs::new(prefetch, Duration::ZERO, 0);
-        let problems = found.problems(&self.consumer, self.declaration.as_ref(), &needs);
+        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &needs);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
         }
-        let terms = Terms {
-            stream: self.stream.clone(),
-            consumer: self.consumer.clone(),
-            prefetch,
-            most_in_a_request: found.most_in_a_request(),
-            longest_request: found.longest_request(),
-            max_deliver: found.max_deliver(),
-            extended: self.is_extended.then(|| found.ack_wait()),
-        };
         let unreadable = if self.was_lost.swap(false, Ordering::Relaxed) {
-            self.unreadable(&connection, prefetch).await
+            unreadable::find(&connection, &self.consumer, prefetch.get()).await
         } else {
             Vec::new()
         };
-        let was_lost = Arc::clone(&self.was_lost);
-        deliveries::assignment(connection, terms, found, unreadable, was_lost).await
+        let id = self.consumer.clone();
+        let session = Session::start(connection, id, info, prefetch, self.is_extended);
+        assignment::new(session, unreadable, Arc::clone(&self.was_lost)).await
     }
 }
 

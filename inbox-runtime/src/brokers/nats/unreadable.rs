@@ -1,9 +1,8 @@
-//! Messages that the client cannot read.
+//! Recovers messages that the client cannot parse.
 //!
-//! The server stores headers of any bytes. The client wants UTF-8, and names as NATS writes them, and drops its
-//! connection at whatever else. Such a message would come again for ever, at the price of a connection each time. So
-//! after a loss the source looks at what is delivered and not acked, as JSON, in which headers are Base64, and delivers
-//! what the client would stumble over itself.
+//! The server stores any bytes as headers, but the client drops its connection at invalid ones, on every redelivery. So
+//! after a loss the source reads the unacked messages through the JSON API, where headers are Base64, and delivers the
+//! offenders itself.
 
 use async_nats::header::HeaderName;
 use async_nats::{StatusCode, Subject};
@@ -12,14 +11,12 @@ use base64::prelude::BASE64_STANDARD;
 use inbox_core::{Envelope, Headers};
 use serde_json::{Value, json};
 
-use super::api::{ApiError, JetStream};
+use super::connection::{ApiError, Connection, ConsumerId};
 use super::message;
 
-/// How many messages are looked at, of those that are not acked the oldest. What cannot be read is never acked, so it
-/// becomes one of them.
-const LOOKED_AT: usize = 100;
+/// Only the oldest unacked messages are scanned. An unreadable one is never acked, so it ends up among them.
+const MAX_SCANNED: usize = 100;
 
-/// One of them.
 #[derive(Debug)]
 pub(super) struct Unreadable {
     pub(super) envelope: Envelope,
@@ -27,18 +24,33 @@ pub(super) struct Unreadable {
     pub(super) reply: Subject,
 }
 
-/// Up to `most` messages that the consumer has delivered, that are not acked, and that the client cannot read.
-pub(super) async fn find(
-    jetstream: &JetStream,
-    stream: &str,
-    consumer: &str,
+/// Up to `most` unacked messages that the client cannot read. If the search fails, the next loss repeats it.
+pub(super) async fn find(connection: &Connection, id: &ConsumerId, most: usize) -> Vec<Unreadable> {
+    let (stream, consumer) = (&id.stream, &id.name);
+    let found = scan(connection, id, most).await.unwrap_or_else(|error| {
+        tracing::warn!(stream, consumer, %error, "unacked messages cannot be looked at");
+        Vec::new()
+    });
+    if !found.is_empty() {
+        tracing::warn!(
+            stream,
+            consumer,
+            messages = found.len(),
+            "messages with headers that the client of NATS cannot read cost a connection"
+        );
+    }
+    found
+}
+
+async fn scan(
+    connection: &Connection,
+    id: &ConsumerId,
     most: usize,
 ) -> Result<Vec<Unreadable>, ApiError> {
-    let info = jetstream
-        .ask(&format!("CONSUMER.INFO.{stream}.{consumer}"), None)
-        .await?;
+    let (stream, consumer) = (&id.stream, &id.name);
+    let info = connection.consumer_info(id).await?;
     let mut found = Vec::new();
-    // That policy leaves messages out, which nobody could tell here.
+    // `last_per_subject` skips messages, and the scan could not tell which.
     if info["num_ack_pending"] == 0 || info["config"]["deliver_policy"] == "last_per_subject" {
         return Ok(found);
     }
@@ -46,10 +58,10 @@ pub(super) async fn find(
     let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or(0);
     for filter in filters(&info["config"]) {
         let mut next = floor + 1;
-        for _ in 0..LOOKED_AT {
-            let asked = json!({"seq": next, "next_by_subj": filter});
-            let answer = jetstream
-                .ask(&format!("STREAM.MSG.GET.{stream}"), Some(&asked))
+        for _ in 0..MAX_SCANNED {
+            let query = json!({"seq": next, "next_by_subj": filter});
+            let answer = connection
+                .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
                 .await;
             let stored = match answer {
                 Ok(answer) => answer["message"].clone(),
@@ -71,7 +83,6 @@ pub(super) async fn find(
     Ok(found)
 }
 
-/// The subjects that a consumer takes.
 fn filters(consumer: &Value) -> Vec<&str> {
     let several = consumer["filter_subjects"].as_array();
     let mut filters: Vec<_> = several.into_iter().flatten().collect();
@@ -102,7 +113,6 @@ fn envelope(stored: &Value) -> Option<Envelope> {
     Some(message::envelope(subject, bytes("data")?, read(&headers)))
 }
 
-/// Whether the client takes these headers.
 fn is_readable(headers: &[u8]) -> bool {
     if headers.is_empty() {
         return true;
@@ -119,18 +129,18 @@ fn is_readable(headers: &[u8]) -> bool {
     if status.is_none_or(|status| !status.is_empty() && status.parse::<StatusCode>().is_err()) {
         return false;
     }
-    let mut may_go_on = false;
+    let mut may_continue = false;
     lines.all(|line| {
-        let goes_on = std::mem::replace(&mut may_go_on, !line.is_empty());
+        let continues = std::mem::replace(&mut may_continue, !line.is_empty());
         line.is_empty()
-            || goes_on && line.starts_with(char::is_whitespace)
+            || continues && line.starts_with(char::is_whitespace)
             || line
                 .split_once(':')
                 .is_some_and(|(name, _)| name.parse::<HeaderName>().is_ok())
     })
 }
 
-/// Headers of any bytes.
+/// Parses headers leniently.
 fn read(bytes: &[u8]) -> Headers {
     let mut headers = Headers::new();
     for line in bytes.split(|byte| *byte == b'\n').skip(1) {

@@ -1,3 +1,5 @@
+//! AMQP messages as envelopes, and back.
+
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -7,15 +9,14 @@ use lapin::message::Delivery;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};
 use serde_json::Value;
 
-use super::short;
+use super::amqp::short;
 
-/// Nesting beyond this becomes `null`: headers come from strangers.
-const DEEPEST: usize = 64;
+/// Deeper nesting becomes `null`: headers are untrusted.
+const MAX_DEPTH: usize = 64;
 
 /// The delivery mode of a message that the server writes to disk.
 const PERSISTENT: u8 = 2;
 
-/// The message as its producer made it.
 pub(super) fn envelope(delivery: Delivery) -> Envelope {
     let properties = &delivery.properties;
     let mut envelope = Envelope::new(delivery.data).key(delivery.routing_key.as_str());
@@ -35,7 +36,7 @@ pub(super) fn envelope(delivery: Delivery) -> Envelope {
     envelope
 }
 
-/// What the queue counts: a quorum queue every delivery, and some versions leave the first count out.
+/// A quorum queue's `x-delivery-count`, which some versions omit on the first delivery.
 pub(super) fn earlier_deliveries(properties: &BasicProperties, counts: bool) -> Option<u32> {
     let count = properties
         .headers()
@@ -46,8 +47,8 @@ pub(super) fn earlier_deliveries(properties: &BasicProperties, counts: bool) -> 
     count.or(counts.then_some(0))
 }
 
-/// Whether a queue gave the message up that had delivered it (`x-death`): it was moved back since, as a new message.
-pub(super) fn was_given_up(properties: &BasicProperties) -> bool {
+/// Whether a queue delivered and dead-lettered the message before it was moved back.
+pub(super) fn was_dead_lettered(properties: &BasicProperties) -> bool {
     let headers = properties.headers().as_ref();
     let Some(AMQPValue::FieldArray(deaths)) =
         headers.and_then(|headers| headers.inner().get("x-death"))
@@ -58,7 +59,7 @@ pub(super) fn was_given_up(properties: &BasicProperties) -> bool {
         let AMQPValue::FieldTable(death) = death else {
             return false;
         };
-        // Not `expired` or `maxlen`, which nobody need have seen.
+        // `expired` and `maxlen` do not imply a delivery.
         matches!(death.inner().get("reason"), Some(AMQPValue::LongString(reason))
             if [&b"rejected"[..], b"delivery_limit"].contains(&reason.as_bytes()))
     })
@@ -93,7 +94,7 @@ fn header(value: &AMQPValue) -> Option<Bytes> {
         AMQPValue::Double(number) => number.to_string(),
         AMQPValue::DecimalValue(number) => decimal(*number),
         AMQPValue::Timestamp(seconds) => seconds.to_string(),
-        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => json(value, DEEPEST).to_string(),
+        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => json(value, MAX_DEPTH).to_string(),
         number => integer(number)?.to_string(),
     };
     Some(text.into())
@@ -112,7 +113,7 @@ fn decimal(number: DecimalValue) -> String {
 fn json(value: &AMQPValue, depth: usize) -> Value {
     let bytes = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
-        // Text cannot hold them, and their numbers lose nothing.
+        // An array of numbers is lossless.
         Err(_) => Value::from(bytes),
     };
     match value {
@@ -129,7 +130,7 @@ fn json(value: &AMQPValue, depth: usize) -> Value {
             .collect(),
         AMQPValue::Void => Value::Null,
         AMQPValue::Boolean(switch) => Value::from(*switch),
-        // Through its text, which has the digits that were meant: 0.1 and not 0.10000000149011612.
+        // Via text, to get 0.1 instead of 0.10000000149011612.
         AMQPValue::Float(number) => number
             .to_string()
             .parse::<f64>()
@@ -241,13 +242,15 @@ mod tests {
             headers.insert("x-death".into(), AMQPValue::FieldArray(deaths.into()));
             BasicProperties::default().with_headers(headers)
         };
-        assert!(was_given_up(&died_of(&["delivery_limit"])));
-        assert!(was_given_up(&died_of(&["expired", "rejected"])));
-        assert!(!was_given_up(&died_of(&["expired", "maxlen"])));
-        assert!(!was_given_up(&BasicProperties::default()));
+        assert!(was_dead_lettered(&died_of(&["delivery_limit"])));
+        assert!(was_dead_lettered(&died_of(&["expired", "rejected"])));
+        assert!(!was_dead_lettered(&died_of(&["expired", "maxlen"])));
+        assert!(!was_dead_lettered(&BasicProperties::default()));
         let mut odd = FieldTable::default();
         odd.insert("x-death".into(), AMQPValue::Boolean(true));
-        assert!(!was_given_up(&BasicProperties::default().with_headers(odd)));
+        assert!(!was_dead_lettered(
+            &BasicProperties::default().with_headers(odd)
+        ));
     }
 
     #[test]

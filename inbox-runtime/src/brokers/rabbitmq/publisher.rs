@@ -1,22 +1,23 @@
+//! Publishing to RabbitMQ, with publisher confirms.
+
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{BoxError, Envelope, PublishError, Publisher, SourceError};
+use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
-use lapin::types::ShortString;
-use lapin::{BasicProperties, Channel, Confirmation, Connection};
+use lapin::{Channel, Confirmation, Connection};
 use tokio::sync::Semaphore;
 
-use super::{RabbitMq, is_soft, message, reason, short};
+use super::amqp::{is_soft, reason, short};
+use super::broker::RabbitMq;
+use super::message;
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, lock};
 
-/// How many messages of one publisher can be on their way at a time.
+/// The most unconfirmed messages of one publisher.
 const CHANNELS: usize = 32;
-
-/// How long a confirm may take.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
 
 /// Room that a header frame needs besides the values that are counted.
 const FRAME_OVERHEAD: usize = 512;
@@ -41,103 +42,95 @@ const FRAME_OVERHEAD: usize = 512;
 #[derive(Clone)]
 pub struct RabbitMqPublisher {
     broker: RabbitMq,
-    confirm_limit: Duration,
-    link: Arc<tokio::sync::Mutex<Option<Arc<Link>>>>,
+    confirm_timeout: Duration,
+    pool: Arc<tokio::sync::Mutex<Option<Arc<ChannelPool>>>>,
 }
 
-/// One connection and its channels that are not in use.
+/// One connection and its idle channels.
 ///
-/// A channel carries one message at a time: the client gives a returned message to whichever confirm comes
-/// next on the channel, which is the right one only when there is no other.
-struct Link {
+/// A channel carries one message at a time, because the client attaches a returned message to whichever confirm comes
+/// next.
+struct ChannelPool {
     connection: Connection,
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
 }
 
-impl RabbitMqPublisher {
-    pub(super) fn new(broker: RabbitMq) -> Self {
-        Self {
-            broker,
-            confirm_limit: CONFIRM_LIMIT,
-            link: Arc::default(),
+impl RabbitMq {
+    /// A publisher that waits for the server's confirms. Connects with its first message.
+    #[must_use]
+    pub fn publisher(&self) -> RabbitMqPublisher {
+        RabbitMqPublisher {
+            broker: self.clone(),
+            confirm_timeout: CONFIRM_TIMEOUT,
+            pool: Arc::default(),
         }
     }
+}
 
-    /// Gives a message up when the server has not confirmed it in time. The default is 30 seconds; a server
-    /// that is short of memory or disk confirms nothing.
+impl RabbitMqPublisher {
+    /// How long to wait for a confirm. The default is 30 seconds. A server that is short of memory or disk confirms
+    /// nothing.
     #[must_use]
-    pub const fn confirm_limit(mut self, limit: Duration) -> Self {
-        self.confirm_limit = limit;
+    pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
+        self.confirm_timeout = limit;
         self
     }
 
-    async fn link(&self) -> Result<Arc<Link>, SourceError> {
-        let mut place = self.link.lock().await;
-        if let Some(link) = &*place
-            && link.connection.status().connected()
+    async fn pool(&self) -> Result<Arc<ChannelPool>, SourceError> {
+        let mut slot = self.pool.lock().await;
+        if let Some(pool) = &*slot
+            && pool.connection.status().connected()
         {
-            return Ok(Arc::clone(link));
+            return Ok(Arc::clone(pool));
         }
-        *place = None;
-        let link = Arc::new(Link {
+        *slot = None;
+        let pool = Arc::new(ChannelPool {
             connection: self.broker.connect().await?,
             permits: Semaphore::new(CHANNELS),
             idle: Mutex::default(),
         });
-        *place = Some(Arc::clone(&link));
-        Ok(link)
+        *slot = Some(Arc::clone(&pool));
+        Ok(pool)
     }
 
-    async fn send(&self, message: Message<'_>) -> Result<Confirmation, BoxError> {
-        let link = self.link().await?;
-        let _permit = link.permits.acquire().await?;
+    async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
+        let (exchange, routing_key) = route(destination);
+        let (properties, size) = message::properties(envelope)?;
+        let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
+        let pool = self.pool().await?;
+        let _permit = pool.permits.acquire().await?;
         // A header frame cannot be split: the server answers a larger one by closing the connection.
-        let room = link.connection.configuration().frame_max() as usize;
-        if room != 0 && message.properties_size + FRAME_OVERHEAD > room {
-            return Err(format!(
-                "its headers take {} bytes, and the server takes frames of {room}",
-                message.properties_size
-            )
-            .into());
+        let room = pool.connection.configuration().frame_max() as usize;
+        if room != 0 && size + FRAME_OVERHEAD > room {
+            let problem =
+                format!("its headers take {size} bytes, and the server takes frames of {room}");
+            return Err(problem.into());
         }
-        let channel = link.channel().await?;
+        let classify = |error| classify(error, destination);
+        let channel = pool.channel().await.map_err(classify)?;
         let options = BasicPublishOptions {
             mandatory: true,
-            ..BasicPublishOptions::default()
+            immediate: false,
         };
-        let confirmation = channel
-            .basic_publish(
-                message.exchange,
-                message.routing_key,
-                options,
-                message.payload,
-                message.properties,
-            )
-            .await?
-            .await?;
-        // Only a channel that has nothing more to come is used again; any other one closes when it is dropped.
-        link.idle().push(channel);
-        Ok(confirmation)
+        let payload = &envelope.payload;
+        let sending = channel.basic_publish(exchange, routing_key, options, payload, properties);
+        let confirmation = sending.await.map_err(classify)?.await.map_err(classify)?;
+        // Reused only once confirmed; a channel that is dropped earlier closes.
+        lock(&pool.idle).push(channel);
+        match confirmation {
+            Confirmation::Ack(None) => Ok(()),
+            Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
+            Confirmation::Nack(_) => Err(Unpublished::Refused),
+            Confirmation::NotRequested => Err("the channel does not confirm".into()),
+        }
     }
 }
 
-struct Message<'a> {
-    exchange: ShortString,
-    routing_key: ShortString,
-    payload: &'a [u8],
-    properties: BasicProperties,
-    properties_size: usize,
-}
-
-impl Link {
-    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Channel>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl ChannelPool {
     async fn channel(&self) -> Result<Channel, lapin::Error> {
         loop {
-            let Some(channel) = self.idle().pop() else {
+            let Some(channel) = lock(&self.idle).pop() else {
                 break;
             };
             if channel.status().connected() {
@@ -156,7 +149,7 @@ impl fmt::Debug for RabbitMqPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RabbitMqPublisher")
             .field("broker", &self.broker)
-            .field("confirm_limit", &self.confirm_limit)
+            .field("confirm_timeout", &self.confirm_timeout)
             .finish_non_exhaustive()
     }
 }
@@ -166,62 +159,28 @@ fn route(destination: &str) -> (&str, &str) {
     destination.split_once('/').unwrap_or(("", destination))
 }
 
+fn classify(error: lapin::Error, destination: &str) -> Unpublished {
+    let is = |kind| is_soft(&error, &kind);
+    if is(AMQPSoftError::NOTFOUND) {
+        // The exchange does not exist.
+        Unpublished::Unroutable
+    } else if is(AMQPSoftError::ACCESSREFUSED) || is(AMQPSoftError::PRECONDITIONFAILED) {
+        tracing::warn!(destination, reason = %reason(&error), "the message is refused");
+        Unpublished::Refused
+    } else {
+        error.into()
+    }
+}
+
 #[async_trait]
 impl Publisher for RabbitMqPublisher {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let named = || destination.to_owned();
-        let failed = |source: BoxError| PublishError::Failed {
-            destination: named(),
-            source,
+        let timeout = self.confirm_timeout;
+        let sent = match tokio::time::timeout(timeout, self.send(destination, envelope)).await {
+            Ok(sent) => sent,
+            Err(_) => Err(format!("the server did not confirm it within {timeout:?}").into()),
         };
-        let (exchange, routing_key) = route(destination);
-        let (properties, properties_size) =
-            message::properties(envelope).map_err(|problem| failed(problem.into()))?;
-        let message = Message {
-            exchange: short(exchange).map_err(|problem| failed(problem.into()))?,
-            routing_key: short(routing_key).map_err(|problem| failed(problem.into()))?,
-            payload: &envelope.payload,
-            properties,
-            properties_size,
-        };
-        match tokio::time::timeout(self.confirm_limit, self.send(message)).await {
-            Ok(Ok(Confirmation::Ack(None))) => Ok(()),
-            Ok(Ok(Confirmation::Ack(Some(_)))) => Err(PublishError::Unroutable {
-                destination: named(),
-            }),
-            Ok(Ok(Confirmation::Nack(_))) => Err(PublishError::Refused {
-                destination: named(),
-            }),
-            Ok(Ok(Confirmation::NotRequested)) => {
-                Err(failed("the channel does not confirm".into()))
-            }
-            Ok(Err(error)) => Err(match error.downcast::<lapin::Error>() {
-                // The exchange does not exist.
-                Ok(error) if is_soft(&error, &AMQPSoftError::NOTFOUND) => {
-                    PublishError::Unroutable {
-                        destination: named(),
-                    }
-                }
-                Ok(error)
-                    if is_soft(&error, &AMQPSoftError::ACCESSREFUSED)
-                        || is_soft(&error, &AMQPSoftError::PRECONDITIONFAILED) =>
-                {
-                    tracing::warn!(destination, reason = %reason(&error), "the message is refused");
-                    PublishError::Refused {
-                        destination: named(),
-                    }
-                }
-                Ok(error) => failed(error),
-                Err(error) => failed(error),
-            }),
-            Err(_) => Err(failed(
-                format!(
-                    "the server did not confirm it within {:?}",
-                    self.confirm_limit
-                )
-                .into(),
-            )),
-        }
+        sent.map_err(|why| why.at(destination))
     }
 }
 

@@ -1,3 +1,5 @@
+//! A RabbitMQ queue as a source: its options, their checks, and subscribing.
+
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -7,15 +9,17 @@ use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::FieldTable;
 
-use super::deliveries;
-use super::topology::{Declaration, QueueKind};
-use super::{RabbitMq, is_soft, reason, short};
+use super::amqp::{is_soft, reason, short};
+use super::assignment;
+use super::broker::RabbitMq;
+use super::declaration::{Declaration, QueueKind};
+use crate::brokers::common::id_options;
 
 /// RabbitMQ's `consumer_timeout` unless its operator changed it.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How long declaring and subscribing may take, once connected.
-const SET_UP_LIMIT: Duration = Duration::from_secs(30);
+const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A queue of a RabbitMQ server as a source of messages; made by [`RabbitMq::queue`].
 ///
@@ -32,19 +36,19 @@ const SET_UP_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// # What it cannot do
 ///
-/// RabbitMQ has no delays, so the runtime holds what shall wait; see
-/// [`settle_window`](RabbitMqSource::settle_window). Properties and header names are UTF-8 to AMQP: a `message-id`
-/// that is not arrives as U+0000 and is refused as an id, elsewhere a `?` stands for what is not text. What is
-/// nested deeper than 64 levels arrives as its bytes.
+/// RabbitMQ has no delays, so the runtime delays messages in memory or parks them; see
+/// [`settle_window`](Self::settle_window). Properties and header names must be UTF-8: an invalid `message-id` arrives
+/// as U+0000 and is refused as an id; elsewhere `?` replaces the bytes that are not ASCII. Headers nested deeper than
+/// 64 levels arrive as raw bytes.
 ///
 /// # What the server counts
 ///
-/// A quorum queue counts deliveries (`x-delivery-count`), and with a limit gives a message up that was delivered more
-/// often. The inbox spends that counter on nothing but crashes and lost connections: it never hands a message back for an
-/// outage. A limit below `max_attempts` of a handler is refused all the same, since a message that ends its process is tried
-/// that often. The limit is known where the source [declares](Self::declare) the queue; where a policy sets it, or
-/// RabbitMQ 4 by default (20), say it with [`delivery_limit`](Self::delivery_limit). A message that was given up by a queue
-/// and moved back (`x-death`) counts as delivered before.
+/// A quorum queue counts deliveries (`x-delivery-count`) and dead-letters or drops a message beyond its limit. The
+/// inbox spends that count only on crashes and lost connections, never on an outage. Still, a limit below a handler's
+/// `max_attempts` is refused, because a message that crashes its process is tried that often. The source knows the
+/// limit that it [declares](Self::declare); state one from a policy, or RabbitMQ 4's default of 20, with
+/// [`delivery_limit`](Self::delivery_limit). A message that was dead-lettered and moved back (`x-death`) counts as
+/// redelivered.
 #[derive(Debug, Clone)]
 pub struct RabbitMqSource {
     broker: RabbitMq,
@@ -58,11 +62,12 @@ pub struct RabbitMqSource {
     orders_by_routing_key: bool,
 }
 
-impl RabbitMqSource {
-    pub(super) fn new(broker: RabbitMq, queue: String) -> Self {
-        Self {
-            broker,
-            queue,
+impl RabbitMq {
+    /// A source that consumes the queue `name`.
+    pub fn queue(&self, name: impl Into<String>) -> RabbitMqSource {
+        RabbitMqSource {
+            broker: self.clone(),
+            queue: name.into(),
             declaration: None,
             consumer_tag: String::new(),
             id_sources: vec![
@@ -77,7 +82,9 @@ impl RabbitMqSource {
             orders_by_routing_key: false,
         }
     }
+}
 
+impl RabbitMqSource {
     /// Declares the queue when the source is opened, so that it is there. Without this the queue must exist.
     #[must_use]
     pub fn declare(mut self, queue: impl Into<Declaration>) -> Self {
@@ -85,58 +92,43 @@ impl RabbitMqSource {
         self
     }
 
-    /// The name under which the server lists the consumer. The default is a name of the server's making.
+    /// The name under which the server lists the consumer. By default the server chooses one.
     #[must_use]
     pub fn consumer_tag(mut self, tag: impl Into<String>) -> Self {
         self.consumer_tag = tag.into();
         self
     }
 
-    /// Looks for a message's id in these places, in this order.
-    ///
-    /// The default: the property `message-id`, the CloudEvents attribute `id`, the headers `message-id` and
-    /// `x-message-id`. Name only places that the producer fills once per message and repeats on every retry.
-    #[must_use]
-    pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
-        self.id_sources = places.into_iter().collect();
-        self
-    }
+    id_options!(
+        "the property `message-id`, the CloudEvents attribute `id`, the headers `message-id` and `x-message-id`."
+    );
 
-    /// Looks for a message's id in this header and nowhere else.
-    #[must_use]
-    pub fn id_header(self, name: impl Into<String>) -> Self {
-        self.id_from([IdSource::Header(name.into())])
-    }
-
-    /// How long the server waits for a settle before it takes everything unsettled away: its
-    /// `consumer_timeout`, 30 minutes unless its operator changed it; `None` where it is switched off. No
-    /// delivery is held longer than this.
+    /// The server's `consumer_timeout`, after which it requeues everything unsettled: 30 minutes by default, `None` if
+    /// it is disabled. No delivery is delayed in memory for longer.
     #[must_use]
     pub fn settle_window(mut self, window: impl Into<Option<Duration>>) -> Self {
         self.settle_window = window.into();
         self
     }
 
-    /// How often the queue redelivers a message before it gives it up, where that is not said in
-    /// [`declare`](Self::declare): by a policy (`delivery-limit`), or by RabbitMQ 4, whose quorum queues have a limit of
-    /// 20 by default. Without this and a declaration no limit is assumed. The start is refused when a handler's
-    /// `max_attempts` is above it.
+    /// The queue's delivery limit, if it comes from a policy or from RabbitMQ 4's default of 20 and not from
+    /// [`declare`](Self::declare). Without either, no limit is assumed. The inbox refuses to start if a handler's
+    /// `max_attempts` is higher.
     #[must_use]
     pub const fn delivery_limit(mut self, limit: u32) -> Self {
         self.delivery_limit = Some(limit);
         self
     }
 
-    /// The largest payload that the server takes, in bytes: its `max_message_size`. The start is refused when the
-    /// database could not keep such a message. Without this nothing is compared.
+    /// The server's `max_message_size` in bytes. If it is given, the inbox refuses to start when the database could not
+    /// store such a message.
     #[must_use]
     pub const fn largest_payload(mut self, bytes: u64) -> Self {
         self.largest_payload = Some(bytes);
         self
     }
 
-    /// The routing key says which messages belong together (an account, a customer): those with the same one go to one
-    /// worker, one after another, unless their handler has an `order_by` of its own.
+    /// Uses the routing key (an account, a customer) as the ordering key, unless the handler has an `order_by`.
     ///
     /// Not the default, because in most topologies the routing key names a kind of message, and a queue with a single
     /// kind would then keep a single worker busy.
@@ -146,8 +138,7 @@ impl RabbitMqSource {
         self
     }
 
-    /// Whether the queue is known to count deliveries.
-    fn counts(&self) -> bool {
+    fn counts_deliveries(&self) -> bool {
         self.declaration
             .as_ref()
             .is_some_and(|declaration| declaration.kind() == QueueKind::Quorum)
@@ -195,7 +186,7 @@ impl RabbitMqSource {
                     })?;
             }
         }
-        // Zero would mean no bound at all; more than AMQP can say is bounded by what it can.
+        // Saturates, because zero would mean unlimited.
         let prefetch = u16::try_from(prefetch.get()).unwrap_or(u16::MAX);
         channel
             .basic_qos(prefetch, BasicQosOptions { global: false })
@@ -223,14 +214,12 @@ impl Source for RabbitMqSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .counts_hand_backs(true)
-            .counts_deliveries(self.counts())
+            .counts_deliveries(self.counts_deliveries())
             .settle_setting("consumer_timeout")
             .orders_by_key(self.orders_by_routing_key);
         capabilities.largest_payload = self.largest_payload;
-        match self.settle_window {
-            Some(window) => capabilities.settle_window(window),
-            None => capabilities,
-        }
+        capabilities.settle_window = self.settle_window;
+        capabilities
     }
 
     fn id_sources(&self) -> Vec<IdSource> {
@@ -261,12 +250,12 @@ impl Source for RabbitMqSource {
         problems
     }
 
-    /// AMQP tells nothing of a queue's arguments and policies: what was declared or said is what is known.
+    /// AMQP cannot read a queue's arguments or policies, so only declared and stated limits are checked.
     async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
         let declared = self.declaration.as_ref();
         let declared = declared.and_then(Declaration::limit_of_deliveries);
         let declared = declared.map(|limit| (limit, "the limit in `Declaration::delivery_limit`"));
-        let told = self.delivery_limit.map(|limit| {
+        let stated = self.delivery_limit.map(|limit| {
             let limit = i64::from(limit);
             (
                 limit,
@@ -275,7 +264,7 @@ impl Source for RabbitMqSource {
         });
         let least = declared
             .into_iter()
-            .chain(told)
+            .chain(stated)
             .min_by_key(|(limit, _)| *limit);
         let problem = least
             .filter(|(limit, _)| *limit < i64::from(needs.most_attempts))
@@ -292,20 +281,20 @@ impl Source for RabbitMqSource {
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let connection = self.broker.connect().await?;
         let subscribing = self.subscribe(&connection, prefetch);
-        let (channel, consumer) = tokio::time::timeout(SET_UP_LIMIT, subscribing)
+        let (channel, consumer) = tokio::time::timeout(SET_UP_TIMEOUT, subscribing)
             .await
             .map_err(|_| {
                 SourceError::new(format!(
-                    "RabbitMQ did not let the queue `{}` be consumed within {SET_UP_LIMIT:?}",
+                    "RabbitMQ did not let the queue `{}` be consumed within {SET_UP_TIMEOUT:?}",
                     self.queue
                 ))
             })??;
-        Ok(deliveries::assignment(
+        Ok(assignment::new(
             self.queue.clone(),
             connection,
             channel,
             consumer,
-            self.counts(),
+            self.counts_deliveries(),
         ))
     }
 }

@@ -6,18 +6,18 @@ use inbox_core::{SettleToken, Verdict};
 
 /// The unsettled deliveries of one channel.
 ///
-/// Both numbers grow with each delivery, so the order of the tokens is that of the delivery tags.
+/// Tokens and delivery tags both increase, so they sort alike.
 #[derive(Default)]
 pub(super) struct Unsettled {
     /// Delivery tags by the numbers of their tokens.
     tags: BTreeMap<u64, u64>,
 }
 
-/// What is sent to the server, and which verdicts of the call it carries out.
+/// A frame, and the verdicts that it carries out.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Planned {
     pub(super) frame: Frame,
-    /// Their places in the call.
+    /// Indices into the call's verdicts.
     pub(super) verdicts: Vec<usize>,
 }
 
@@ -38,38 +38,36 @@ impl Unsettled {
         self.tags.insert(number, tag);
     }
 
-    /// Takes out what the call settles, and answers with the frames that do it, to be sent in this order and before
-    /// those of any later call. A verdict in none of them is void: its delivery is of another channel, or was
-    /// settled before.
+    /// Removes the settled deliveries and returns their frames, to be sent in order and before those of later calls.
+    /// Void tokens get no frame.
     ///
-    /// An ack of many settles everything before it, and closes the channel when its own tag is settled already. So it
-    /// ends at a tag of this call, and what lies before that tag is all acked by this call or settled by an earlier
-    /// frame.
+    /// A multiple ack settles all earlier tags, and closes the channel if its own is settled. So it is used only for a
+    /// prefix of the unsettled deliveries that this call acks entirely.
     pub(super) fn settle(&mut self, verdicts: &[(SettleToken, Verdict)]) -> Vec<Planned> {
         let mut planned = Vec::new();
         let mut acked = BTreeMap::new();
-        for (place, (token, verdict)) in verdicts.iter().enumerate() {
+        for (index, (token, verdict)) in verdicts.iter().enumerate() {
             let number = token.number();
             if *verdict == Verdict::Ack {
-                acked.entry(number).or_insert(place);
+                acked.entry(number).or_insert(index);
             } else if let Some(tag) = self.tags.remove(&number) {
                 planned.push(Planned {
                     frame: Frame::HandBack { tag },
-                    verdicts: vec![place],
+                    verdicts: vec![index],
                 });
             }
         }
         acked.retain(|number, _| self.tags.contains_key(number));
 
         let both = self.tags.keys().zip(acked.keys());
-        let from_the_first = both.take_while(|(first, acked)| first == acked).count();
-        let mut together = Vec::with_capacity(from_the_first);
-        for (nth, (number, place)) in acked.into_iter().enumerate() {
+        let prefix = both.take_while(|(first, acked)| first == acked).count();
+        let mut together = Vec::with_capacity(prefix);
+        for (nth, (number, index)) in acked.into_iter().enumerate() {
             let Some(tag) = self.tags.remove(&number) else {
                 continue;
             };
-            together.push(place);
-            if nth + 1 >= from_the_first {
+            together.push(index);
+            if nth + 1 >= prefix {
                 let multiple = together.len() > 1;
                 planned.push(Planned {
                     frame: Frame::Ack { tag, multiple },
@@ -137,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_work_ends_the_frame_of_many() {
+    fn what_is_in_flight_ends_the_frame_of_many() {
         let mut unsettled = delivered(6);
         let planned = unsettled.settle(&acks([101, 102, 104, 105]));
         assert_eq!(frames(&planned), [ack_up_to(2), ack(4), ack(5)]);
@@ -196,10 +194,10 @@ mod tests {
                 Frame::Ack { tag, multiple } => (tag, multiple),
                 Frame::HandBack { tag } => (tag, false),
             };
-            let place = self.unacked.iter().position(|unacked| *unacked == tag);
-            let place = place.unwrap_or_else(|| panic!("406: unknown delivery tag {tag}"));
-            let first = if multiple { 0 } else { place };
-            self.unacked.drain(first..=place).collect()
+            let index = self.unacked.iter().position(|unacked| *unacked == tag);
+            let index = index.unwrap_or_else(|| panic!("406: unknown delivery tag {tag}"));
+            let first = if multiple { 0 } else { index };
+            self.unacked.drain(first..=index).collect()
         }
     }
 
@@ -210,10 +208,10 @@ mod tests {
             let mut unsettled = Unsettled::default();
             let mut server = Server::default();
             let (mut tag, mut number) = (0, random.u64(..1_000));
-            let mut in_work: Vec<(u64, u64)> = Vec::new();
+            let mut in_flight: Vec<(u64, u64)> = Vec::new();
             for step in 0.. {
                 let delivering = step < 60;
-                if !delivering && in_work.is_empty() {
+                if !delivering && in_flight.is_empty() {
                     break;
                 }
                 for _ in 0..random.usize(0..12) {
@@ -223,17 +221,17 @@ mod tests {
                         number += random.u64(1..4);
                         unsettled.insert(number, tag);
                         server.unacked.push(tag);
-                        in_work.push((number, tag));
+                        in_flight.push((number, tag));
                     }
                 }
                 // The oldest in most cases, as it is in life, and anything else.
                 if random.bool() {
-                    random.shuffle(&mut in_work);
+                    random.shuffle(&mut in_flight);
                 } else {
-                    in_work.sort_unstable();
+                    in_flight.sort_unstable();
                 }
-                let ended = random.usize(0..=in_work.len().min(20));
-                let ended: Vec<(u64, u64)> = in_work.drain(..ended).collect();
+                let ended = random.usize(0..=in_flight.len().min(20));
+                let ended: Vec<(u64, u64)> = in_flight.drain(..ended).collect();
                 let verdicts: Vec<(u64, Verdict)> = ended
                     .iter()
                     .map(|(number, _)| {
@@ -247,19 +245,19 @@ mod tests {
                 let mut carried_out = Vec::new();
                 for Planned {
                     frame,
-                    verdicts: places,
+                    verdicts: indices,
                 } in &planned
                 {
                     let mut settled = server.take(*frame);
-                    let mut asked: Vec<u64> = places.iter().map(|place| ended[*place].1).collect();
+                    let mut asked: Vec<u64> = indices.iter().map(|index| ended[*index].1).collect();
                     settled.sort_unstable();
                     asked.sort_unstable();
                     assert_eq!(settled, asked, "seed {seed}: {frame:?} of {verdicts:?}");
                     let acked = matches!(frame, Frame::Ack { .. });
-                    for place in places {
-                        assert_eq!(verdicts[*place].1 == Verdict::Ack, acked, "seed {seed}");
+                    for index in indices {
+                        assert_eq!(verdicts[*index].1 == Verdict::Ack, acked, "seed {seed}");
                     }
-                    carried_out.extend(places.iter().copied());
+                    carried_out.extend(indices.iter().copied());
                 }
                 carried_out.sort_unstable();
                 assert!(
@@ -271,8 +269,8 @@ mod tests {
                 let acks = verdicts
                     .iter()
                     .filter(|(_, verdict)| *verdict == Verdict::Ack);
-                let from_the_first = ended.iter().any(|(_, tag)| Some(*tag) == first);
-                if from_the_first && acks.count() == ended.len() && is_run(&ended, &server) {
+                let prefix = ended.iter().any(|(_, tag)| Some(*tag) == first);
+                if prefix && acks.count() == ended.len() && is_run(&ended, &server) {
                     assert_eq!(planned.len(), 1, "seed {seed}: {verdicts:?}");
                 }
             }

@@ -1,9 +1,8 @@
-//! The bytes between the server and the AMQP client, made harmless before the client parses them.
+//! Sanitizes incoming header frames before the AMQP client parses them.
 //!
-//! The client parses the properties of a message recursively and all at once. A header nested a thousand and more
-//! levels deep (ten kilobytes) exhausts its stack and aborts the process; a property or header name that is not
-//! UTF-8 ends the connection. Both happen again with each redelivery, so one message would stop everything.
-//! Here such a message becomes one that can be read, and refused, like any other. Everything else passes as it is.
+//! A header nested a thousand levels deep (ten kilobytes) overflows the client's stack and aborts the process; a
+//! property or header name that is not UTF-8 ends the connection. Both repeat with every redelivery, so one message
+//! would stop the queue. All other bytes pass unchanged.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,12 +18,11 @@ use futures_util::stream::Stream;
 use lapin::tcp::AsyncTcpStream;
 
 /// Arrays and tables below this depth reach the client as the bytes they are made of.
-const DEEPEST: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 const FRAME_HEAD: usize = 7;
 const HEADER_FRAME: u8 = 2;
 
-/// A tokio runtime whose connections are guarded.
 pub(super) type GuardedRuntime = Runtime<RuntimeParts<Tokio, GuardedReactor>>;
 
 /// The runtime for a connection of the AMQP client; must be called within tokio.
@@ -68,7 +66,7 @@ impl Reactor for GuardedReactor {
     }
 }
 
-/// A stream whose incoming header frames are made harmless.
+/// A stream whose incoming header frames are sanitized.
 pub(super) struct Guarded<S> {
     stream: S,
     frames: Frames,
@@ -124,14 +122,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     }
 }
 
-/// Follows the frames. Only header frames are held until they are whole; each keeps its length.
+/// Tracks frame boundaries. Only header frames are buffered whole, and they keep their length.
 #[derive(Default)]
 struct Frames {
-    /// Bytes to give, from `given` on, up to `ready`; what follows is an unfinished head or header frame.
+    /// `given..ready` may be read; the rest is an incomplete frame head or header frame.
     bytes: Vec<u8>,
     given: usize,
     ready: usize,
-    /// How much of the present frame may pass as it comes.
+    /// How many more bytes of the current frame pass unchanged.
     passing: usize,
 }
 
@@ -172,7 +170,7 @@ impl Frames {
                     return;
                 }
                 let start = self.ready + FRAME_HEAD;
-                tame(&mut self.bytes[start..start + payload]);
+                sanitize(&mut self.bytes[start..start + payload]);
                 self.ready += frame;
             } else {
                 self.passing = frame;
@@ -207,13 +205,13 @@ const PROPERTIES: [Property; 14] = [
     Property::Text,
 ];
 
-/// Makes the payload of a header frame harmless. What does not have the form of one is left to the client.
-fn tame(payload: &mut [u8]) {
-    let mut rest = Rest(payload);
-    let _ = tame_properties(&mut rest);
+/// Sanitizes a header frame's payload in place. A malformed one is left to the client.
+fn sanitize(payload: &mut [u8]) {
+    let mut rest = Cursor(payload);
+    let _ = sanitize_properties(&mut rest);
 }
 
-fn tame_properties(rest: &mut Rest<'_>) -> Option<()> {
+fn sanitize_properties(rest: &mut Cursor<'_>) -> Option<()> {
     let _class_weight_and_size = rest.bytes(12)?;
     let flags = u16::from_be_bytes(<[u8; 2]>::try_from(&*rest.bytes(2)?).ok()?);
     for (index, property) in PROPERTIES.into_iter().enumerate() {
@@ -224,24 +222,24 @@ fn tame_properties(rest: &mut Rest<'_>) -> Option<()> {
             Property::Bytes(length) => {
                 rest.bytes(length)?;
             }
-            Property::Text => tame_text(rest.short()?),
+            Property::Text => sanitize_text(rest.short()?),
             Property::Id => {
                 let id = rest.short()?;
-                // Never repaired: two ids could become one. This one is refused as an id.
+                // Repairing could merge two ids. Zeros are refused as an id.
                 if std::str::from_utf8(id).is_err() {
                     id.fill(0);
                 }
             }
             Property::Table => {
                 let table = rest.long()?;
-                tame_values(&mut Rest(table), true)?;
+                sanitize_values(&mut Cursor(table), true)?;
             }
         }
     }
     Some(())
 }
 
-fn tame_text(text: &mut [u8]) {
+fn sanitize_text(text: &mut [u8]) {
     if std::str::from_utf8(text).is_err() {
         for byte in text.iter_mut().filter(|byte| !byte.is_ascii()) {
             *byte = b'?';
@@ -250,15 +248,15 @@ fn tame_text(text: &mut [u8]) {
 }
 
 /// Goes through a table (or an array) and what is nested in it, without recursion.
-fn tame_values<'a>(outer: &mut Rest<'a>, named: bool) -> Option<()> {
-    let mut open: Vec<(Rest<'a>, bool)> = vec![(Rest(std::mem::take(&mut outer.0)), named)];
+fn sanitize_values<'a>(outer: &mut Cursor<'a>, named: bool) -> Option<()> {
+    let mut open: Vec<(Cursor<'a>, bool)> = vec![(Cursor(std::mem::take(&mut outer.0)), named)];
     while let Some((rest, named)) = open.last_mut() {
         if rest.0.is_empty() {
             open.pop();
             continue;
         }
         if *named {
-            tame_text(rest.short()?);
+            sanitize_text(rest.short()?);
         }
         let kind = rest.bytes(1)?;
         match kind[0] {
@@ -272,8 +270,8 @@ fn tame_values<'a>(outer: &mut Rest<'a>, named: bool) -> Option<()> {
             b'A' | b'F' => {
                 let table = kind[0] == b'F';
                 let inner = rest.long()?;
-                if open.len() < DEEPEST {
-                    open.push((Rest(inner), table));
+                if open.len() < MAX_DEPTH {
+                    open.push((Cursor(inner), table));
                 } else {
                     // A byte array has the same form.
                     kind[0] = b'x';
@@ -285,10 +283,9 @@ fn tame_values<'a>(outer: &mut Rest<'a>, named: bool) -> Option<()> {
     Some(())
 }
 
-/// What is left of some bytes.
-struct Rest<'a>(&'a mut [u8]);
+struct Cursor<'a>(&'a mut [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> Cursor<'a> {
     fn bytes(&mut self, length: usize) -> Option<&'a mut [u8]> {
         let (taken, rest) = std::mem::take(&mut self.0).split_at_mut_checked(length)?;
         self.0 = rest;
@@ -379,24 +376,24 @@ mod tests {
     #[test]
     fn an_id_that_is_not_text_becomes_one_that_is_refused() {
         let properties = [short(b"te\xffxt"), short(b"\xff\xfe1"), short(b"ty\xffpe")].concat();
-        let tamed = [short(b"te?xt"), short(b"\0\0\0"), short(b"ty?pe")].concat();
+        let sanitized = [short(b"te?xt"), short(b"\0\0\0"), short(b"ty?pe")].concat();
         let flags = 1 << 15 | 1 << 7 | 1 << 5;
         assert_eq!(
             through(&frame(2, &header(flags, &properties)), 4),
-            frame(2, &header(flags, &tamed))
+            frame(2, &header(flags, &sanitized))
         );
     }
 
     #[test]
     fn names_become_text_and_depths_become_bytes() {
         let given = frame(2, &header(1 << 13, &table(b"\xff", &nested(5_000))));
-        let tamed = through(&given, 1000);
-        assert_eq!(tamed.len(), given.len());
+        let sanitized = through(&given, 1000);
+        assert_eq!(sanitized.len(), given.len());
         let different: Vec<(u8, u8)> = given
             .iter()
-            .zip(&tamed)
-            .filter(|(given, tamed)| given != tamed)
-            .map(|(given, tamed)| (*given, *tamed))
+            .zip(&sanitized)
+            .filter(|(given, sanitized)| given != sanitized)
+            .map(|(given, sanitized)| (*given, *sanitized))
             .collect();
         assert_eq!(different, [(0xFF, b'?'), (b'A', b'x')]);
     }
@@ -412,7 +409,7 @@ mod tests {
                 bytes[12] = 0xFF;
                 bytes[16..20].copy_from_slice(&[0, 0, 0, random.u8(..12)]);
             }
-            tame(&mut bytes);
+            sanitize(&mut bytes);
             let length = bytes.len();
             assert_eq!(through(&frame(2, &bytes), 9).len(), length + 8);
         }

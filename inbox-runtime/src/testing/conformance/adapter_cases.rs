@@ -129,7 +129,7 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
         }
         first.settle_all(together, Verdict::Ack).await?;
     }
-    ensure_eq!(ids(&taken), ["m-3", "m-11"], "what is in work");
+    ensure_eq!(ids(&taken), ["m-3", "m-11"], "what is in flight");
     drop((taken, first));
 
     let mut second = queue.open(20).await?;
@@ -445,7 +445,7 @@ pub(super) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
     let mut second = queue.open(1).await?;
     // Nobody polls the first one meanwhile, as when all places of the prefetch are taken.
     if let Some(taken) = second.next_within(lease * 3).await? {
-        return Err(format!("`{}` is in work, and was given to another one", taken.id).into());
+        return Err(format!("`{}` is in flight, and was given to another one", taken.id).into());
     }
     first.ack(one).await?;
     drop(first);

@@ -28,7 +28,7 @@ macro_rules! __conformance_cases {
                 "`Deliveries::next` can be dropped at every await point.";
             Stopped what_was_taken_before_a_stop_can_still_be_settled
                 "After `Deliveries::stop` nothing new comes, and what was taken is settled as before.";
-            Lease what_is_in_work_is_kept_beyond_its_lease
+            Lease what_is_in_flight_is_kept_beyond_its_lease
                 "The adapter extends what is unsettled, and nothing that is left behind.";
             AckAfterCommit an_ack_comes_after_the_commit
                 "Each message is settled once, after its commit.";

@@ -203,7 +203,7 @@ pub(super) async fn beyond_the_window<R: Rig>() -> Checked {
     app.publish(ids).await?;
     let (source, record) = app.recorded();
     let running = inbox(&app.ledger.pool, HidesWindow(source), &app.probe);
-    // Room for the second delivery beside what is in work.
+    // Room for the second delivery beside what is in flight.
     let running = Running::start(running.prefetch(4)).await?;
     app.until_entered("slow-1").await?;
     let again = async || Ok(record.deliveries("slow-1") >= 2);

@@ -123,15 +123,15 @@ pub(super) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
     };
     let running = inbox(&app.ledger.pool, source, &app.probe);
     let running = Running::start(running.prefetch(8).grace(grace)).await?;
-    // One is done, another one in work, the others wait.
+    // One is done, another one in flight, the others wait.
     app.probe.pass(1);
     app.until_acked(&record, 1).await?;
-    let in_work = async || {
+    let in_flight = async || {
         let entered = ids.iter().filter(|id| app.probe.entered(id) > 0);
         Ok(entered.count() >= 2)
     };
     app.queue
-        .eventually("a second one in its handler", in_work)
+        .eventually("a second one in its handler", in_flight)
         .await?;
     let stopping = tokio::spawn(running.stop(app.queue.patience()));
     if with_grace {

@@ -96,7 +96,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn null_and_undecodable_records_are_kept_and_nothing_of_them_comes_again() {
+    async fn null_and_undecodable_records_are_dead_lettered_and_nothing_of_them_comes_again() {
         let sandbox = Db::fresh(5).await;
         let topic = TestTopic::new(1).await;
         let good = br#"{"account":"acc-1","amount":100}"#;
@@ -232,7 +232,7 @@ async fn while_the_database_is_away_nothing_is_committed_and_afterwards_all_is_p
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_done_behind_a_record_in_work_is_committed_with_it_and_not_before() {
+async fn what_is_done_behind_a_record_in_flight_is_committed_with_it_and_not_before() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let scene = Scene::new();
@@ -274,7 +274,7 @@ async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again(
     let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
     let builder = builder.concurrency(3).grace(Duration::ZERO);
     let running = Running::start(builder.build().await.unwrap());
-    eventually("two are acked, one is in work", || async {
+    eventually("two are acked, one is in flight", || async {
         record.acks().len() == 2 && scene.entries("slow-1") == 1
     })
     .await;
@@ -398,7 +398,10 @@ async fn never_more_than_the_prefetch_is_delivered_and_unsettled() {
     }
     let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
     let running = Running::start(builder.concurrency(3).prefetch(5).build().await.unwrap());
-    eventually("three are in work", || async { scene.entered().len() == 3 }).await;
+    eventually("three are in flight", || async {
+        scene.entered().len() == 3
+    })
+    .await;
     scene.pass(30);
     topic.until_committed().await;
     running.stop().await;
@@ -461,7 +464,7 @@ async fn a_partition_that_moves_away_is_committed_first_and_nothing_of_it_comes_
         let (builder, record) = one_by_one(&sandbox, &scene, source());
         let builder = builder.concurrency(4);
         let one = Running::start(builder.build().await.unwrap());
-        eventually("all are in work or done", || async {
+        eventually("all are in flight or done", || async {
             scene.entered().len() == 4 && record.acks().len() == 2
         })
         .await;
@@ -509,14 +512,14 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
             .source()
             .set("client.id", name)
             .set("partition.assignment.strategy", "range")
-            .revoke_wait(Duration::from_millis(300))
+            .revoke_timeout(Duration::from_millis(300))
     };
     for id in ["slow-0", "m-1"] {
         topic.publish(order(id)).await;
     }
     let (builder, record) = one_by_one(&sandbox, &scene, source("z"));
     let one = Running::start(builder.concurrency(2).build().await.unwrap());
-    eventually("one is in work, one is done", || async {
+    eventually("one is in flight, one is done", || async {
         scene.entries("slow-0") == 1 && record.acks().len() == 1
     })
     .await;
@@ -674,9 +677,12 @@ async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
         member.stop().await;
     }
     assert_eq!(topic.committed().await, topic.ends().await);
-    for n in 0..messages {
-        sandbox.assert_stored_once(&format!("m-{n}")).await;
-    }
+    let billed = "SELECT count(DISTINCT message_id) FROM ledger";
+    assert_eq!(
+        Postgres::number(&sandbox.pool, billed).await,
+        i64::from(messages)
+    );
+    assert_eq!(sandbox.claims_total().await, i64::from(messages));
     assert_eq!(sandbox.ledger_total().await, i64::from(messages));
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
 }
@@ -701,7 +707,7 @@ async fn a_group_that_is_set_back_finds_duplicates_alone() {
         running.stop().await;
         assert_eq!(record.acks().len(), 40, "round {round}");
         assert_eq!(sandbox.ledger_total().await, 40, "round {round}");
-        // Nobody says how far they were begun: as many as can be in work of each partition.
+        // Nobody says how far they were begun: as many as can be in flight of each partition.
         assert_eq!(record.redelivered(), 16 * round, "round {round}");
         topic.set_back().await;
     }
@@ -711,7 +717,11 @@ async fn a_group_that_is_set_back_finds_duplicates_alone() {
 async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
-    let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
+    // By default the client takes a missing topic for a new one for 30 seconds.
+    let source = topic
+        .source()
+        .set("topic.metadata.propagation.max.ms", "3000");
+    let (builder, record) = inbox(&sandbox, &Scene::new(), source);
     let running = Running::start(builder.build().await.unwrap());
     publish(&topic, 0..20).await;
     topic.until_committed().await;
@@ -786,9 +796,30 @@ async fn a_broker_that_keeps_no_metadata_costs_no_message() {
     sandbox.assert_stored_once("m-0").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
+    let sandbox = sandbox().await;
+    let topic = TestTopic::new(1).await;
+    topic.publish(order("m-0")).await;
+    let headers: [(&[u8], &[u8]); 3] = [
+        (b"\xff", b"1"),
+        (b"id", b"m-1"),
+        (b"message-type", b"OrderPlaced"),
+    ];
+    assert_eq!(topic.publish_raw(&headers, &order("m-1").payload).await, 0);
+    topic.publish(order("m-2")).await;
+    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
+    let running = Running::start(builder.build().await.unwrap());
+    topic.until_committed().await;
+    running.stop().await;
+    for id in ["m-0", "m-1", "m-2"] {
+        sandbox.assert_stored_once(id).await;
+    }
+}
+
 /// The broker compresses what is published without that.
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_records_are_read_or_it_is_said_what_is_missing() {
+async fn compressed_records_are_read_or_it_is_reported_what_is_missing() {
     let sandbox = sandbox().await;
     let brokers = environment("KAFKA_BROKERS");
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
@@ -1023,7 +1054,7 @@ async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_opened_is_said_with_its_remedy() {
+async fn what_cannot_be_opened_is_reported_with_its_remedy() {
     let brokers = environment("KAFKA_BROKERS");
     let topic = TestTopic::new(1).await;
     for (source, says) in [
@@ -1061,7 +1092,7 @@ username=\"broker\" password=\"between-brokers\" user_broker=\"between-brokers\"
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_is_said_by_the_names_of_the_settings_and_without_itself() {
+async fn a_wrong_password_is_reported_by_the_names_of_the_settings_and_without_itself() {
     let server = OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", WITH_PASSWORDS);
     let with = |password: &str| {
         Kafka::new(server.url("KAFKA_BROKERS"))
@@ -1092,7 +1123,7 @@ async fn a_wrong_password_is_said_by_the_names_of_the_settings_and_without_itsel
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_published_arrives_and_what_cannot_be_is_said() {
+async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
     let topic = TestTopic::on(
         &environment("KAFKA_BROKERS"),
         1,

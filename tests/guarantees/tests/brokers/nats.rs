@@ -182,7 +182,7 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source_through(proxy.address()));
         let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
-        eventually("all four are here, the first in work", || async {
+        eventually("all four are here, the first in flight", || async {
             record.deliveries("m-4") == 1 && scene.entries("slow-1").len() == 1
         })
         .await;
@@ -193,7 +193,7 @@ on_each_database! {
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let void = record.void_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
-        assert_eq!(void, ids[..void.len()], "only what was in work may try to settle");
+        assert_eq!(void, ids[..void.len()], "only what was in flight may try to settle");
         for id in ids {
             assert!(record.deliveries(id) >= 2, "{id}");
             assert_eq!(scene.entries(id).len(), 1, "{id}");
@@ -207,7 +207,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_in_work_or_waits_for_a_worker_is_extended_and_comes_once() {
+    async fn what_is_in_flight_or_waits_for_a_worker_is_extended_and_comes_once() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let scene = Scene::new();
@@ -423,7 +423,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_handled_is_kept_with_its_bytes_and_does_not_come_again() {
+    async fn what_cannot_be_handled_is_dead_lettered_with_its_bytes_and_does_not_come_again() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({})).await;
         let scene = Scene::new();
@@ -479,7 +479,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
-        assert_eq!((record.deliveries("fails-thrice-1"), record.hand_backs()), (1, 0), "it is held");
+        assert_eq!((record.deliveries("fails-thrice-1"), record.hand_backs()), (1, 0), "it is delayed in memory");
         sandbox.assert_stored_once("fails-thrice-1").await;
         stream.until_all_acked().await;
     }
@@ -595,7 +595,7 @@ async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_missing_is_told_by_the_monitor_until_it_is_there() {
+async fn what_is_missing_is_reported_by_the_monitor_until_it_is_there() {
     let sandbox = Postgres::fresh(6).await;
     let url = environment("NATS_URL");
     let (_, server) = url.rsplit_once('@').unwrap();
@@ -807,7 +807,7 @@ async fn settings_that_are_changed_under_work_are_noticed() {
 
 /// An ack names a message by its place in the stream, and the new stream has another message there.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_old_stream_had_in_work_acks_nothing_of_the_new_one() {
+async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
     let stream = TestStream::new(ack_wait(SECOND)).await;
     let open = async || stream.source().open(NonZeroUsize::MIN).await.unwrap();
     stream.publish(order("old")).await;
@@ -833,7 +833,7 @@ async fn what_an_old_stream_had_in_work_acks_nothing_of_the_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permission_that_is_missing_is_told() {
+async fn a_permission_that_is_missing_is_reported() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(json!({})).await;
     let url = environment("NATS_URL").replace("inbox:inbox@", "stranger:stranger@");

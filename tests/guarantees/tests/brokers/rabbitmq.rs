@@ -110,7 +110,7 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
         let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
-        eventually("all four are here, the first in work", || async {
+        eventually("all four are here, the first in flight", || async {
             record.deliveries("m-4") == 1 && scene.entries("slow-1").len() == 1
         })
         .await;
@@ -125,7 +125,7 @@ on_each_database! {
         assert_eq!(
             void,
             ids[..void.len()],
-            "only what was in work may try to settle; the others are not started any more"
+            "only what was in flight may try to settle; the others are not started any more"
         );
         for id in ids {
             assert_eq!(record.deliveries(id), 2, "{id}");
@@ -141,7 +141,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_held_for_a_retry_do_not_block_the_next_connection() {
+    async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Classic).await;
         let scene = Scene::new();
@@ -169,7 +169,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failures_are_held_unacked_and_tried_again_with_growing_delays_while_others_go_on() {
+    async fn failures_are_delayed_unacked_and_tried_again_with_growing_delays_while_others_go_on() {
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
@@ -198,8 +198,8 @@ on_each_database! {
                 assert!(waited >= at_least, "wait {n} was {waited:?}, not {at_least:?}");
             }
             let last = record.acks().last().cloned().unwrap();
-            assert_eq!(last.0, "fails-thrice-1", "the others go on while it is held");
-            assert_eq!(record.hand_backs(), 0, "it is held, not handed back");
+            assert_eq!(last.0, "fails-thrice-1", "the others go on while it is delayed in memory");
+            assert_eq!(record.hand_backs(), 0, "it is delayed in memory, not handed back");
             assert_eq!(record.deliveries("fails-thrice-1"), 1);
             sandbox.assert_stored_once("fails-thrice-1").await;
             assert_eq!(sandbox.ledger_total().await, 21);
@@ -304,7 +304,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_handled_is_kept_with_its_bytes_and_does_not_come_again() {
+    async fn what_cannot_be_handled_is_dead_lettered_with_its_bytes_and_does_not_come_again() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let scene = Scene::new();
@@ -343,7 +343,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_in_work_elsewhere_does_not_spend_the_delivery_limit() {
+    async fn a_copy_in_flight_elsewhere_does_not_spend_the_delivery_limit() {
         let sandbox = Db::fresh(5).await;
         let (queue, dead) = limited_queue().await;
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
@@ -377,7 +377,7 @@ on_each_database! {
         elsewhere.rollback().await.unwrap();
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
-        assert_eq!(record.deliveries("m-1"), 1, "held, not handed back");
+        assert_eq!(record.deliveries("m-1"), 1, "delayed in memory, not handed back");
         assert_eq!(dead.take().await, None);
         assert_eq!(queue.left().await, 0);
         sandbox.assert_stored_once("m-1").await;
@@ -557,7 +557,11 @@ async fn lost_commits_and_outages<Db: Proxied, H: Handler<Db = Db>>(handler: H) 
     proxy.accept();
     eventually("it is acked", || async { record.acks().len() == 1 }).await;
     running.stop().await;
-    assert_eq!(record.deliveries("m-1"), 1, "held, not handed back");
+    assert_eq!(
+        record.deliveries("m-1"),
+        1,
+        "delayed in memory, not handed back"
+    );
     assert_eq!(dead.take().await, None);
     assert_eq!(queue.left().await, 0);
     sandbox.assert_stored_once("m-1").await;

@@ -116,7 +116,7 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
         let publisher = Nats::new(&self.url)
             .publisher()
-            .confirm_limit(self.server.confirm_timeout());
+            .confirm_timeout(self.server.confirm_timeout());
         let subject = format!("{}.placed", self.name);
         self.server
             .publish(&publisher, &subject, &self.as_stored(messages))

@@ -96,7 +96,7 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
         let publisher = self
             .broker
             .publisher()
-            .confirm_limit(self.server.confirm_timeout());
+            .confirm_timeout(self.server.confirm_timeout());
         self.server.publish(&publisher, &self.name, messages).await
     }
 

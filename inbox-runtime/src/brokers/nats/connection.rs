@@ -1,23 +1,69 @@
-//! JetStream's requests and answers, which are JSON.
+//! A connection to NATS, and JetStream's JSON API over it.
 
-use async_nats::{Client, RequestErrorKind};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use async_nats::connection::State;
+use async_nats::{Client, Event, RequestErrorKind};
 use inbox_core::BoxError;
 use serde_json::Value;
 
-/// The JetStream of one account, or of a domain.
-#[derive(Debug, Clone)]
-pub(super) struct JetStream {
-    client: Client,
+use crate::brokers::common::lock;
+
+/// A connection that does not reconnect.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) client: Client,
+    pub(super) last_error: LastError,
     prefix: String,
 }
 
-/// Why a request was not done.
+/// The server's latest `-ERR`, such as a missing permission. It names no request, so it is appended to whatever fails.
+#[derive(Clone, Default)]
+pub(super) struct LastError(Arc<Mutex<String>>);
+
+impl LastError {
+    pub(super) fn record(&self, event: &Event) {
+        if let Event::ServerError(error) = event {
+            *lock(&self.0) = format!(" (the server says: {error})");
+        }
+    }
+}
+
+impl fmt::Display for LastError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&lock(&self.0))
+    }
+}
+
+/// A consumer of a stream.
+#[derive(Debug, Clone)]
+pub(super) struct ConsumerId {
+    pub(super) stream: String,
+    pub(super) name: String,
+}
+
+impl ConsumerId {
+    /// As it stands in subjects.
+    pub(super) fn path(&self) -> String {
+        format!("{}.{}", self.stream, self.name)
+    }
+}
+
+impl fmt::Display for ConsumerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "consumer `{}` of the stream `{}`",
+            self.name, self.stream
+        )
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
-    /// The server says no; its own words.
     #[error("{description}")]
     Refused { code: u64, description: String },
-    /// Nobody takes such requests.
     #[error("JetStream does not answer: is it switched on there, for this account and domain?")]
     NoJetStream,
     /// No answer, or none that can be read.
@@ -26,7 +72,6 @@ pub(super) enum ApiError {
 }
 
 impl ApiError {
-    /// Error codes of JetStream.
     const NO_STREAM: u64 = 10_059;
     const NO_CONSUMER: u64 = 10_014;
     const NO_MESSAGE: u64 = 10_037;
@@ -44,17 +89,34 @@ impl ApiError {
     }
 }
 
-impl JetStream {
-    pub(super) fn new(client: Client, domain: Option<&str>) -> Self {
+impl Connection {
+    pub(super) fn new(client: Client, domain: Option<&str>, last_error: LastError) -> Self {
         let prefix = domain.map_or_else(
             || "$JS.API".to_owned(),
             |domain| format!("$JS.{domain}.API"),
         );
-        Self { client, prefix }
+        Self {
+            client,
+            last_error,
+            prefix,
+        }
     }
 
-    /// Asks for `verb` and answers with what the server has of it.
-    pub(super) async fn ask(&self, verb: &str, body: Option<&Value>) -> Result<Value, ApiError> {
+    pub(super) fn is_lost(&self) -> bool {
+        self.client.connection_state() != State::Connected
+    }
+
+    pub(super) async fn consumer_info(&self, id: &ConsumerId) -> Result<Value, ApiError> {
+        self.request(&format!("CONSUMER.INFO.{}", id.path()), None)
+            .await
+    }
+
+    /// Calls the JetStream API.
+    pub(super) async fn request(
+        &self,
+        verb: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, ApiError> {
         let subject = self.subject(verb);
         let body = body.map(Value::to_string).unwrap_or_default();
         let answer = self.client.request(subject, body.into()).await;
@@ -70,7 +132,7 @@ impl JetStream {
     }
 }
 
-/// An answer of JetStream, or the error that it is.
+/// Parses a JetStream response.
 pub(super) fn read(payload: &[u8]) -> Result<Value, ApiError> {
     let answer: Value =
         serde_json::from_slice(payload).map_err(|error| ApiError::Failed(error.into()))?;

@@ -1,9 +1,11 @@
+//! The queue and the bindings that a source declares.
+
 use inbox_core::SourceError;
 use lapin::options::{QueueBindOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
-use super::{is_soft, reason, short};
+use super::amqp::{is_soft, reason, short};
 
 /// The kind of a queue that a source declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +128,7 @@ impl Declaration {
         self.argument(DELIVERY_LIMIT, limit)
     }
 
-    /// The exchange that gets what the queue gives up.
+    /// The exchange to which the queue dead-letters.
     #[must_use]
     pub fn dead_letter_exchange(self, exchange: impl Into<String>) -> Self {
         self.argument(DEAD_LETTER_EXCHANGE, exchange.into())
@@ -223,7 +225,6 @@ impl Declaration {
         problems
     }
 
-    /// Makes the queue and its bindings.
     pub(super) async fn declare(
         &self,
         channel: &lapin::Channel,

@@ -1,7 +1,8 @@
+//! An open channel: receiving deliveries and settling them.
+
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
@@ -13,21 +14,21 @@ use inbox_core::{
 use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicNackOptions};
 use lapin::{Channel, Connection, Consumer};
 
+use super::amqp::reason;
 use super::message;
-use super::reason;
 use super::unsettled::{Frame, Planned, Unsettled};
+use crate::brokers::common::{lock, next_token};
 
 /// Back to the queue. Without `requeue` RabbitMQ drops the message where no dead letter exchange is set, and
 /// over AMQP nobody can ask whether one is.
-const HAND_BACK: BasicNackOptions = BasicNackOptions {
+const REQUEUE: BasicNackOptions = BasicNackOptions {
     multiple: false,
     requeue: true,
 };
 
-/// One connection with one channel, and what was delivered on it and not settled yet.
+/// What both halves of an assignment share.
 ///
-/// When the last half of the assignment is dropped, the client closes channel and connection politely in the
-/// background, and the server takes everything unsettled back: also what lies in the client's buffer.
+/// Dropping it closes channel and connection, and the server requeues all that is unsettled or still buffered.
 struct Session {
     queue: String,
     unsettled: Mutex<Unsettled>,
@@ -35,16 +36,12 @@ struct Session {
     _connection: Connection,
 }
 
-/// Numbers the deliveries of the whole process. Delivery tags start at 1 on every channel, so a tag kept past
-/// its channel would settle another message; these numbers mean nothing anywhere else.
-static DELIVERIES: AtomicU64 = AtomicU64::new(1);
-
-pub(super) fn assignment(
+pub(super) fn new(
     queue: String,
     connection: Connection,
     channel: Channel,
     consumer: Consumer,
-    counts: bool,
+    counts_deliveries: bool,
 ) -> Assignment {
     let session = Arc::new(Session {
         queue,
@@ -56,35 +53,30 @@ pub(super) fn assignment(
         deliveries: Box::new(RabbitMqDeliveries {
             consumer,
             session: Arc::clone(&session),
-            counts,
+            counts_deliveries,
             end: None,
         }),
-        settle: Arc::new(RabbitMqSettle(session)),
+        settle: session,
     }
 }
 
-impl Session {
-    fn unsettled(&self) -> MutexGuard<'_, Unsettled> {
-        self.unsettled
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Settles what is unsettled, many at once where they are the first on the channel.
-    async fn settle(&self, verdicts: &[(SettleToken, Verdict)]) -> Vec<Result<(), SettleError>> {
-        // Decided and queued in one poll under one lock. If frames of two calls could change places, an ack of many
-        // would settle what is in work, or end at a tag that is settled already.
-        let mut queued = poll_fn(|cx| Poll::Ready(self.queue(verdicts, cx))).await;
-        // Of another channel, or settled before: sending anything would at best close this channel.
+#[async_trait]
+impl Settle for Session {
+    /// Acks a contiguous prefix of the deliveries in one frame.
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        // Planned and queued under one lock: if frames of two calls were reordered, a multiple ack could settle a
+        // delivery in flight, or name a settled tag.
+        let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&verdicts, cx))).await;
+        // A void token gets no frame: an unknown tag would close the channel.
         let mut answers: Vec<_> = verdicts.iter().map(|_| Err(SettleError::Gone)).collect();
-        for (places, sending) in &mut queued {
+        for (indices, sending) in &mut queued {
             (&mut *sending).await;
             let answer = match Pin::new(sending).take_output() {
                 Some(sent) => self.answer(sent).await,
                 None => Err(None),
             };
-            for place in places {
-                answers[*place] = match &answer {
+            for index in indices {
+                answers[*index] = match &answer {
                     Ok(()) => Ok(()),
                     Err(None) => Err(SettleError::Gone),
                     Err(Some(error)) => Err(SettleError::Failed(error.clone().into())),
@@ -94,14 +86,20 @@ impl Session {
         answers
     }
 
+    fn is_gone(&self) -> bool {
+        !self.channel.status().connected()
+    }
+}
+
+impl Session {
     /// The client queues a frame in the first poll of its future, in the order of these polls. (Its `Acker` does not:
     /// that spawns a task for each.)
-    fn queue<'a>(
+    fn enqueue<'a>(
         &'a self,
         verdicts: &[(SettleToken, Verdict)],
         cx: &mut Context<'_>,
     ) -> Vec<(Vec<usize>, Queued<'a>)> {
-        let mut unsettled = self.unsettled();
+        let mut unsettled = lock(&self.unsettled);
         let planned = unsettled.settle(verdicts);
         let mut queued = Vec::with_capacity(planned.len());
         for Planned { frame, verdicts } in planned {
@@ -117,7 +115,7 @@ impl Session {
             Frame::Ack { tag, multiple } => {
                 Box::pin(self.channel.basic_ack(tag, BasicAckOptions { multiple }))
             }
-            Frame::HandBack { tag } => Box::pin(self.channel.basic_nack(tag, HAND_BACK)),
+            Frame::HandBack { tag } => Box::pin(self.channel.basic_nack(tag, REQUEUE)),
         }
     }
 
@@ -125,10 +123,9 @@ impl Session {
     async fn answer(&self, sent: lapin::Result<()>) -> Result<(), Option<lapin::Error>> {
         match sent {
             Ok(()) => Ok(()),
-            Err(_) if !self.channel.status().connected() => Err(None),
+            Err(_) if self.is_gone() => Err(None),
             Err(error) => {
-                // A channel that stays open would keep the delivery for ever: the server takes it back when the
-                // channel closes.
+                // Only closing the channel makes the server requeue the delivery.
                 if let Err(error) = self.channel.close(200, "a settle failed".into()).await {
                     tracing::debug!(queue = %self.queue, %error, "the channel cannot be closed");
                 }
@@ -146,12 +143,11 @@ type Queued<'a> = MaybeDone<Sending<'a>>;
 struct RabbitMqDeliveries {
     consumer: Consumer,
     session: Arc<Session>,
-    /// Whether the queue is known to count deliveries, so that no count means none.
-    counts: bool,
+    /// If so, a missing `x-delivery-count` means zero.
+    counts_deliveries: bool,
     end: Option<End>,
 }
 
-#[derive(Clone)]
 enum End {
     Stopped,
     Lost(String),
@@ -165,7 +161,7 @@ impl Deliveries for RabbitMqDeliveries {
             Some(End::Stopped) => return Ok(None),
             Some(End::Lost(why)) => return Err(SourceError::new(why.as_str())),
         }
-        // The stream gives a delivery away only in the poll that completes, so none is lost with this future.
+        // Cancel-safe: nothing is awaited once a delivery is taken.
         let why = loop {
             match self.consumer.next().await {
                 // Buffered before its channel ended: the server has taken it back already.
@@ -183,8 +179,7 @@ impl Deliveries for RabbitMqDeliveries {
         Err(SourceError::new(why))
     }
 
-    /// Cancels the consumer and hands back what the server sent and nobody took yet; what was taken can still
-    /// be settled.
+    /// Cancels the consumer and requeues what is buffered.
     async fn stop(&mut self) {
         if self.end.is_some() {
             return;
@@ -201,9 +196,9 @@ impl Deliveries for RabbitMqDeliveries {
             tracing::debug!(queue = %self.session.queue, %error, "the consumer cannot be cancelled");
             return;
         }
-        // Others shall have these at once, not when the last handler here is done and the channel closes.
+        // Now, so that other consumers need not wait for our last handler.
         while let Some(Ok(delivery)) = self.consumer.next().await {
-            if let Err(error) = delivery.acker.nack(HAND_BACK).await {
+            if let Err(error) = delivery.acker.nack(REQUEUE).await {
                 tracing::debug!(queue = %self.session.queue, %error, "a buffered delivery goes back with its channel");
             }
         }
@@ -212,27 +207,12 @@ impl Deliveries for RabbitMqDeliveries {
 
 impl RabbitMqDeliveries {
     fn take(&self, delivery: lapin::message::Delivery) -> Delivery {
-        let number = DELIVERIES.fetch_add(1, Ordering::Relaxed);
-        self.session
-            .unsettled()
-            .insert(number, delivery.delivery_tag);
-        let earlier = message::earlier_deliveries(&delivery.properties, self.counts);
-        let redelivered = delivery.redelivered || message::was_given_up(&delivery.properties);
-        Delivery::new(message::envelope(delivery), SettleToken::new(number))
+        let token = next_token();
+        lock(&self.session.unsettled).insert(token.number(), delivery.delivery_tag);
+        let earlier = message::earlier_deliveries(&delivery.properties, self.counts_deliveries);
+        let redelivered = delivery.redelivered || message::was_dead_lettered(&delivery.properties);
+        Delivery::new(message::envelope(delivery), token)
             .redelivered(redelivered)
             .earlier_deliveries(earlier)
-    }
-}
-
-struct RabbitMqSettle(Arc<Session>);
-
-#[async_trait]
-impl Settle for RabbitMqSettle {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
-        self.0.settle(&verdicts).await
-    }
-
-    fn is_gone(&self) -> bool {
-        !self.0.channel.status().connected()
     }
 }

@@ -1,0 +1,130 @@
+//! The async side of a group membership: taking deliveries and settling them.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use inbox_core::{
+    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+};
+use tokio::sync::oneshot;
+
+use super::member::Options;
+use super::poller::Poller;
+use super::state::{Shared, State};
+
+/// Starts the poller's thread, and returns once it has subscribed.
+pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
+    let (respond, subscribed) = oneshot::channel();
+    let run = move || {
+        let shared = Arc::new(Shared::new(std::thread::current()));
+        match Poller::new(options, Arc::clone(&shared)) {
+            Ok(poller) => {
+                // If the caller is gone, the session is dropped, which ends the poller.
+                drop(respond.send(Ok(Arc::new(Session { shared }))));
+                poller.run();
+            }
+            Err(error) => drop(respond.send(Err(error))),
+        }
+    };
+    std::thread::Builder::new()
+        .name("inbox-kafka".to_owned())
+        .spawn(run)
+        .map_err(|error| SourceError::caused("no thread for the Kafka consumer", error))?;
+    let session = subscribed
+        .await
+        .map_err(|_| SourceError::new("the thread of the Kafka consumer ended"))??;
+    Ok(Assignment {
+        deliveries: Box::new(KafkaDeliveries(Arc::clone(&session))),
+        settle: session,
+    })
+}
+
+/// What both halves of an assignment share. Dropping it leaves the group.
+struct Session {
+    shared: Arc<Shared>,
+}
+
+impl Session {
+    /// Waits for a commit during shutdown; with nothing left to settle, until the group is left too.
+    async fn flush(&self, is_committed: impl Fn(&State) -> bool + Sync) {
+        let is_over =
+            |state: &State| state.is_closed || state.has_unsettled() && is_committed(state);
+        self.shared
+            .wait_for(|state| is_over(state).then_some(()))
+            .await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.shared.stop();
+        self.shared.lock().is_dropped = true;
+        self.shared.wake_poller();
+    }
+}
+
+#[async_trait]
+impl Settle for Session {
+    /// Records the verdicts. The poller commits them, even if this future is dropped.
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        let (mut settled, is_stopping): (Vec<_>, _) = {
+            let mut state = self.shared.lock();
+            let settled = verdicts
+                .iter()
+                .map(|(token, verdict)| state.settle(token, *verdict));
+            (settled.collect(), state.is_stopping)
+        };
+        self.shared.wake_poller();
+        if is_stopping {
+            // The process may end soon, so an ack counts only once it is committed.
+            self.flush(|state| settled.iter().flatten().all(|at| state.is_settled(*at)))
+                .await;
+            let state = self.shared.lock();
+            for (location, (_, verdict)) in settled.iter_mut().zip(&verdicts) {
+                location.take_if(|at| *verdict == Verdict::Ack && !state.is_settled(*at));
+            }
+        }
+        settled
+            .into_iter()
+            .map(|location| location.map(drop).ok_or(SettleError::Gone))
+            .collect()
+    }
+
+    fn is_gone(&self) -> bool {
+        let state = self.shared.lock();
+        state.lost.is_some() || state.is_closed
+    }
+
+    fn is_void(&self, token: &SettleToken) -> bool {
+        let is_void = self.shared.lock().discard_if_revoked(token);
+        if is_void {
+            self.shared.wake_poller();
+        }
+        is_void
+    }
+}
+
+struct KafkaDeliveries(Arc<Session>);
+
+#[async_trait]
+impl Deliveries for KafkaDeliveries {
+    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
+        let next = |state: &mut State| match &state.lost {
+            Some(why) => Some(Err(SourceError::new(why.as_str()))),
+            None if state.is_stopping => Some(Ok(None)),
+            None => state.ready.pop_front().map(|delivery| Ok(Some(delivery))),
+        };
+        self.0.shared.wait_for(next).await
+    }
+
+    async fn stop(&mut self) {
+        self.0.shared.stop();
+        self.0.flush(State::is_committed).await;
+    }
+}
+
+impl Drop for KafkaDeliveries {
+    fn drop(&mut self) {
+        self.0.shared.stop();
+    }
+}

@@ -1,0 +1,98 @@
+//! librdkafka's callbacks: its log, and rebalances.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rdkafka::TopicPartitionList;
+use rdkafka::client::ClientContext;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
+use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::types::RDKafkaRespErr;
+
+use crate::brokers::common::lock;
+
+pub(super) type Client = BaseConsumer<Context>;
+
+#[derive(Default)]
+pub(super) struct Context {
+    rebalances: Mutex<Vec<Rebalance>>,
+    is_closing: AtomicBool,
+}
+
+/// librdkafka waits until each is answered with [`assign`] or [`unassign`].
+pub(super) enum Rebalance {
+    Assigned(TopicPartitionList),
+    Revoked(TopicPartitionList),
+    /// The group has evicted this member and given the partitions to others already.
+    Lost(TopicPartitionList),
+}
+
+impl Context {
+    pub(super) fn take_rebalances(&self) -> Vec<Rebalance> {
+        std::mem::take(&mut lock(&self.rebalances))
+    }
+
+    /// Answers pending rebalances, and from now on each at once. Otherwise closing the client would hang.
+    pub(super) fn close(&self, client: &Client) {
+        self.is_closing.store(true, Ordering::Relaxed);
+        for rebalance in self.take_rebalances() {
+            match rebalance {
+                Rebalance::Assigned(partitions) => drop(assign(client, &partitions)),
+                Rebalance::Revoked(partitions) | Rebalance::Lost(partitions) => {
+                    unassign(client, &partitions)
+                }
+            }
+        }
+    }
+}
+
+impl ClientContext for Context {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
+        use RDKafkaLogLevel::{Debug, Info, Notice};
+        match level {
+            Notice | Info | Debug => tracing::debug!(facility, "librdkafka: {line}"),
+            _ => tracing::warn!(facility, "librdkafka: {line}"),
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        tracing::warn!(%error, reason, "Kafka");
+    }
+
+    fn stats_raw(&self, statistics: &[u8]) {
+        tracing::debug!(statistics = %String::from_utf8_lossy(statistics), "librdkafka");
+    }
+}
+
+impl ConsumerContext for Context {
+    /// Only queues it, so that the poller can go on polling while handlers finish.
+    fn rebalance(&self, client: &Client, what: RDKafkaRespErr, list: &mut TopicPartitionList) {
+        let rebalance = match what {
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assigned,
+            _ if client.assignment_lost() => Rebalance::Lost,
+            _ => Rebalance::Revoked,
+        };
+        lock(&self.rebalances).push(rebalance(list.clone()));
+        if self.is_closing.load(Ordering::Relaxed) {
+            self.close(client);
+        }
+    }
+}
+
+pub(super) fn assign(client: &Client, partitions: &TopicPartitionList) -> KafkaResult<()> {
+    match client.rebalance_protocol() {
+        RebalanceProtocol::Cooperative => client.incremental_assign(partitions),
+        _ => client.assign(partitions),
+    }
+}
+
+pub(super) fn unassign(client: &Client, partitions: &TopicPartitionList) {
+    let done = match client.rebalance_protocol() {
+        RebalanceProtocol::Cooperative => client.incremental_unassign(partitions),
+        _ => client.unassign(),
+    };
+    if let Err(error) = done {
+        tracing::warn!(%error, "the partitions cannot be given up");
+    }
+}

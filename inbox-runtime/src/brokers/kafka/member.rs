@@ -1,0 +1,155 @@
+//! A member of the consumer group: subscribing, and deciding which errors end the assignment.
+
+use std::cell::Cell;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::SourceError;
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
+use rdkafka::consumer::Consumer as _;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+
+use super::broker::{Kafka, refused};
+use super::context::{Client, Context};
+use super::message::OrderedBy;
+use super::state::Shared;
+
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The source's options, as the poller's thread needs them.
+pub(super) struct Options {
+    pub(super) cluster: Kafka,
+    pub(super) config: ClientConfig,
+    pub(super) topics: Vec<String>,
+    pub(super) prefetch: NonZeroUsize,
+    pub(super) ordered_by: OrderedBy,
+    pub(super) type_header: String,
+    pub(super) skips_null_bodies: bool,
+    pub(super) revoke_timeout: Duration,
+    pub(super) session_timeout: Duration,
+}
+
+pub(super) struct Member {
+    pub(super) options: Options,
+    pub(super) client: Arc<Client>,
+    pub(super) shared: Arc<Shared>,
+    outage_since: Cell<Option<Instant>>,
+}
+
+impl Member {
+    /// Subscribes to the topics, which must exist.
+    pub(super) fn subscribe(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
+        let mut client = Client::from_config_and_context(&options.config, Context::default())
+            .map_err(|error| SourceError::new(refused(&error)))?;
+        let waking = Arc::clone(&shared);
+        client.set_nonempty_callback(move || waking.wake_poller());
+        let topics: Vec<&str> = options.topics.iter().map(String::as_str).collect();
+        for topic in &topics {
+            check_topic(&options.cluster, &client, topic)?;
+        }
+        client.subscribe(&topics).map_err(|error| {
+            SourceError::new(format!(
+                "the topics {topics:?} cannot be subscribed to ({error})"
+            ))
+        })?;
+        Ok(Self {
+            options,
+            client: Arc::new(client),
+            shared,
+            outage_since: Cell::new(None),
+        })
+    }
+
+    /// Ends the assignment if librdkafka cannot recover from the error.
+    pub(super) fn on_error(&self, error: &KafkaError) {
+        let (code, is_fatal) = match error {
+            KafkaError::PartitionEOF(_) => return,
+            KafkaError::MessageConsumptionFatal(code) => (*code, true),
+            KafkaError::MessageConsumption(code) => (*code, false),
+            _ => return tracing::warn!(%error, "Kafka"),
+        };
+        let remedy = match code {
+            Code::AllBrokersDown => {
+                let since = self.outage_since.get().unwrap_or_else(Instant::now);
+                return self.outage_since.set(Some(since));
+            }
+            Code::UnknownTopicOrPartition | Code::UnknownTopic => "was the topic deleted?",
+            Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed => {
+                "give its user the permission READ for the topic and the group"
+            }
+            Code::InconsistentGroupProtocol => {
+                "the other members of the group use other values of `partition.assignment.strategy`: set the same, or \
+                 use a group of its own"
+            }
+            Code::InvalidSessionTimeout => {
+                "the broker's `group.min.session.timeout.ms` and `group.max.session.timeout.ms` do not allow this \
+                 `session.timeout.ms`"
+            }
+            Code::AutoOffsetReset => {
+                "the group has no valid offset, and `auto.offset.reset` is `error`: set the group's offsets"
+            }
+            Code::Authentication | Code::SaslAuthenticationFailed => "check user and password",
+            // The client would refetch these records for ever and block their partition.
+            Code::NotImplemented => {
+                "records are compressed in a way that this build cannot read: name `rdkafka` among your dependencies \
+                 and switch on its feature `zstd`"
+            }
+            Code::BadCompression | Code::BadMessage => {
+                "records are damaged; set the group's offset behind them, or repair the log"
+            }
+            Code::MessageSizeTooLarge => {
+                "a record is too large to be fetched: raise `receive.message.max.bytes`"
+            }
+            _ if is_fatal => "the client cannot go on",
+            _ => return tracing::warn!(%error, "Kafka"),
+        };
+        self.shared.lose(format!(
+            "lost the Kafka topics {:?} ({code}): {remedy}",
+            self.options.topics
+        ));
+    }
+
+    /// A broker has answered.
+    pub(super) fn end_outage(&self) {
+        self.outage_since.set(None);
+    }
+
+    /// librdkafka reconnects by itself, but after a whole session without a broker the group has evicted the member.
+    pub(super) fn check_outage(&self) {
+        let timeout = self.options.session_timeout;
+        let since = self.outage_since.get();
+        if since.is_none_or(|since| since.elapsed() < timeout) {
+            return;
+        }
+        self.end_outage();
+        let topic = self.options.topics.first().map(String::as_str);
+        if let Err(error) = self.client.fetch_metadata(topic, Duration::from_secs(1)) {
+            self.shared.lose(format!(
+                "no broker of Kafka at `{}` has answered for {timeout:?} ({error})",
+                self.options.cluster.brokers
+            ));
+        }
+    }
+}
+
+fn check_topic(cluster: &Kafka, client: &Client, topic: &str) -> Result<(), SourceError> {
+    let metadata = client
+        .fetch_metadata(Some(topic), METADATA_TIMEOUT)
+        .map_err(|error| cluster.unreachable(client, &error))?;
+    let error = match metadata.topics().iter().find(|found| found.name() == topic) {
+        Some(found) => found.error().map(Code::from),
+        None => Some(Code::UnknownTopic),
+    };
+    Err(SourceError::new(match error {
+        None => return Ok(()),
+        Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => format!(
+            "there is no topic `{topic}` at Kafka `{}`: create it, or correct its name in `Kafka::topic`",
+            cluster.brokers
+        ),
+        Some(Code::TopicAuthorizationFailed) => format!(
+            "the topic `{topic}` may not be read: give its user the permission READ for the topic and the group"
+        ),
+        Some(code) => format!("the topic `{topic}` cannot be consumed ({code})"),
+    }))
+}

@@ -1,0 +1,240 @@
+//! The loop of an assignment's thread: poll, rebalance, fetch, commit, and in the end leave the group.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::SourceError;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::topic_partition_list::TopicPartitionListElem;
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::committer::Committer;
+use super::context::{Rebalance, assign, unassign};
+use super::fetcher::Fetcher;
+use super::member::{Member, Options};
+use super::state::{Shared, WindowId};
+use super::window::{Checkpoint, Inherited, Window};
+
+/// For reading the committed offsets of new partitions. Without them, more records than necessary are in doubt.
+const OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For the last commit before partitions are given up.
+const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest sleep between two polls, and the same while a deadline or a commit is pending.
+const TICK: Duration = Duration::from_millis(250);
+const SHORT_TICK: Duration = Duration::from_millis(10);
+
+pub(super) struct Poller {
+    member: Member,
+    fetcher: Fetcher,
+    committer: Committer,
+    revocation: Option<Revocation>,
+    close_by: Option<Instant>,
+}
+
+/// Partitions that move to another member, and how long their handlers and their last commit are waited for.
+struct Revocation {
+    partitions: TopicPartitionList,
+    windows: Vec<WindowId>,
+    settle_by: Instant,
+    commit_by: Instant,
+}
+
+impl Poller {
+    pub(super) fn new(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
+        let member = Member::subscribe(options, shared)?;
+        let committer = Committer::start(&member)
+            .map_err(|error| SourceError::caused("no thread for the commits to Kafka", error))?;
+        Ok(Self {
+            member,
+            fetcher: Fetcher::default(),
+            committer,
+            revocation: None,
+            close_by: None,
+        })
+    }
+
+    pub(super) fn run(mut self) {
+        loop {
+            let mut is_busy = self.poll();
+            self.committer.receive(&self.member);
+            is_busy |= self.fetcher.fetch(&self.member);
+            self.fetcher.skip_gaps(&self.member);
+            self.fetcher.rewind(&self.member);
+            self.committer.send(&self.member);
+            self.finish_revocation();
+            self.member.check_outage();
+            if self.is_done() {
+                return self.close();
+            }
+            if !is_busy {
+                self.sleep();
+            }
+        }
+    }
+
+    fn sleep(&self) {
+        let is_pending = self.revocation.is_some()
+            || self.close_by.is_some()
+            || !self.member.shared.lock().is_committed();
+        std::thread::park_timeout(if is_pending { SHORT_TICK } else { TICK });
+    }
+
+    /// Drains the main queue. Returns whether it held anything.
+    fn poll(&mut self) -> bool {
+        let mut is_busy = false;
+        // A poll that only served a callback looks empty, so it takes two to be sure.
+        let mut empty_polls = 0;
+        while empty_polls < 2 {
+            if let Some(polled) = self.member.client.poll(Duration::ZERO) {
+                is_busy = true;
+                match polled {
+                    Ok(record) => self.fetcher.buffer(&record, &self.member.options),
+                    Err(error) => self.member.on_error(&error),
+                }
+            } else {
+                empty_polls += 1;
+            }
+            for rebalance in self.member.client.context().take_rebalances() {
+                is_busy = true;
+                empty_polls = 0;
+                match rebalance {
+                    Rebalance::Assigned(partitions) => self.on_assigned(&partitions),
+                    Rebalance::Revoked(partitions) => self.on_revoked(partitions),
+                    Rebalance::Lost(partitions) => self.on_lost(&partitions),
+                }
+            }
+        }
+        is_busy
+    }
+
+    fn on_assigned(&mut self, partitions: &TopicPartitionList) {
+        let committed = self.committed(partitions);
+        if let Err(error) = assign(&self.member.client, partitions) {
+            let why = format!("the partitions given by the group cannot be taken ({error})");
+            return self.member.shared.lose(why);
+        }
+        for entry in partitions.elements() {
+            let (topic, partition) = (entry.topic(), entry.partition());
+            let inherited = committed
+                .as_ref()
+                .and_then(|committed| committed.find_partition(topic, partition))
+                .map_or(Inherited::Unknown, |entry| inherited(&entry));
+            self.fetcher.add(&self.member, topic, partition, inherited);
+            tracing::debug!(topic, partition, ?inherited, "a partition was assigned");
+        }
+        self.member.end_outage();
+    }
+
+    fn committed(&self, partitions: &TopicPartitionList) -> Option<TopicPartitionList> {
+        if partitions.count() == 0 {
+            return None;
+        }
+        self.member
+            .client
+            .committed_offsets(partitions.clone(), OFFSETS_TIMEOUT)
+            .inspect_err(|error| tracing::debug!(%error, "the committed offsets cannot be read"))
+            .ok()
+    }
+
+    fn on_revoked(&mut self, partitions: TopicPartitionList) {
+        let windows = self.stop_fetching(&partitions);
+        tracing::debug!(partitions = windows.len(), "partitions are revoked");
+        self.member.shared.lock().revoke(&windows);
+        let timeout = self.member.options.revoke_timeout;
+        let settle_by = Instant::now() + timeout;
+        self.revocation = Some(Revocation {
+            partitions,
+            windows,
+            settle_by,
+            commit_by: settle_by + LAST_COMMIT_TIMEOUT.min(timeout),
+        });
+        self.committer.hurry();
+    }
+
+    fn on_lost(&mut self, partitions: &TopicPartitionList) {
+        let windows = self.stop_fetching(partitions);
+        tracing::warn!(
+            partitions = windows.len(),
+            "the group has given this member's partitions to others; what is in flight comes again there"
+        );
+        self.member.shared.lock().close_windows(&windows);
+        unassign(&self.member.client, partitions);
+    }
+
+    fn stop_fetching(&mut self, partitions: &TopicPartitionList) -> Vec<WindowId> {
+        partitions
+            .elements()
+            .iter()
+            .filter_map(|entry| self.fetcher.remove(entry.topic(), entry.partition()))
+            .collect()
+    }
+
+    /// Gives revoked partitions up once they are settled and committed, or their time is over.
+    fn finish_revocation(&mut self) {
+        let Some(revocation) = &self.revocation else {
+            return;
+        };
+        let now = Instant::now();
+        let mut state = self.member.shared.lock();
+        let ids = &revocation.windows;
+        let windows = || ids.iter().filter_map(|id| state.windows.get(id));
+        let is_in_flight = windows().any(Window::is_in_flight);
+        let is_committed = windows().all(|window| window.to_commit(true).is_none());
+        if is_in_flight && now < revocation.settle_by || !is_committed && now < revocation.commit_by
+        {
+            return;
+        }
+        state.close_windows(ids);
+        drop(state);
+        if is_in_flight || !is_committed {
+            tracing::warn!(
+                waited = ?self.member.options.revoke_timeout,
+                "partitions are given up while handlers are running; their messages come again elsewhere"
+            );
+        }
+        unassign(&self.member.client, &revocation.partitions);
+        self.revocation = None;
+    }
+
+    fn is_done(&mut self) -> bool {
+        let state = self.member.shared.lock();
+        if state.lost.is_some() {
+            return true;
+        }
+        let may_close = state.is_dropped || state.is_stopping && !state.has_unsettled();
+        if !may_close {
+            return false;
+        }
+        let now = Instant::now();
+        let close_by = *self.close_by.get_or_insert(now + LAST_COMMIT_TIMEOUT);
+        state.is_committed() || now >= close_by
+    }
+
+    fn close(self) {
+        let Member { client, shared, .. } = self.member;
+        drop(self.fetcher);
+        if let Some(revocation) = self.revocation {
+            unassign(&client, &revocation.partitions);
+        }
+        client.context().close(&client);
+        if self.committer.is_busy() {
+            // The commit may hang, and shutdown must not wait for it.
+            shared.close();
+        }
+        self.committer.join();
+        // Leaves the group, so that the others need not wait for the session to time out.
+        drop(client);
+        shared.close();
+    }
+}
+
+fn inherited(entry: &TopicPartitionListElem<'_>) -> Inherited {
+    match (entry.error(), entry.offset()) {
+        (Ok(()), Offset::Offset(offset)) => Checkpoint::of(offset, entry.metadata())
+            .map_or(Inherited::Unknown, Inherited::Checkpoint),
+        (Ok(()), Offset::Invalid) => Inherited::Nothing,
+        _ => Inherited::Unknown,
+    }
+}

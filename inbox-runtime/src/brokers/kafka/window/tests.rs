@@ -1,0 +1,259 @@
+//! What a window commits, in whatever order its records are settled.
+
+use super::*;
+
+const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+
+/// One that may have two records in flight.
+fn begin(inherited: Inherited) -> Window {
+    Window::new("orders".into(), 0, inherited, NonZeroUsize::new(2).unwrap())
+}
+
+/// One with these records in flight, which the group knows of.
+fn window(offsets: impl IntoIterator<Item = i64>) -> Window {
+    let mut window = begin(Inherited::Nothing);
+    for offset in offsets {
+        start(&mut window, offset);
+    }
+    window
+}
+
+/// Delivers a record, and commits before if it has to. Answers whether it is in doubt.
+fn start(window: &mut Window, offset: i64) -> bool {
+    if !window.may_start(offset) {
+        let checkpoint = window.to_commit(false).unwrap();
+        window.on_commit_sent();
+        window.on_committed(checkpoint);
+        assert!(window.may_start(offset), "{offset}: {window:?}");
+    }
+    match window.take(offset) {
+        Taken::New { in_doubt } => in_doubt,
+        taken => panic!("{offset} is {taken:?}"),
+    }
+}
+
+/// The offset to commit, if more is done than is committed.
+fn done(window: &Window) -> Option<i64> {
+    let checkpoint = window.to_commit(true)?;
+    (Some(checkpoint.offset) > window.committed.map(|committed| committed.offset))
+        .then_some(checkpoint.offset)
+}
+
+#[test]
+fn what_is_done_goes_out_when_everything_before_is_done() {
+    let mut window = window(40..44);
+    for (offset, to_commit) in [(42, None), (41, None), (40, Some(43)), (43, Some(44))] {
+        window.settle(offset, Verdict::Ack);
+        assert_eq!(done(&window), to_commit, "after {offset}");
+    }
+    window.on_committed(window.to_commit(true).unwrap());
+    assert_eq!(window.to_commit(true), None);
+    assert!(!window.is_in_flight());
+}
+
+#[test]
+fn offsets_that_the_broker_leaves_out_are_no_gap() {
+    let mut window = window([3, 7, 20]);
+    window.settle(7, Verdict::Ack);
+    window.settle(3, Verdict::Ack);
+    assert_eq!(done(&window), Some(8));
+    window.settle(20, Verdict::Ack);
+    assert_eq!(done(&window), Some(21));
+}
+
+#[test]
+fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
+    let mut window = window(0..4);
+    window.settle(0, Verdict::Ack);
+    window.settle(1, HAND_BACK);
+    window.settle(2, Verdict::Ack);
+    assert_eq!(done(&window), Some(1));
+    assert_eq!(window.take_handed_back(), Some(1));
+    assert_eq!(window.take_handed_back(), None);
+    assert_eq!(window.take(1), Taken::Again);
+    for known in [1, 2, 3] {
+        assert_eq!(window.take(known), Taken::Known, "{known}");
+    }
+    assert!(!start(&mut window, 4));
+    window.settle(1, Verdict::Ack);
+    assert_eq!(done(&window), Some(3));
+}
+
+#[test]
+fn a_record_that_is_no_more_when_it_should_come_again_is_done() {
+    let mut window = window(0..3);
+    for (offset, verdict) in [(0, Verdict::Ack), (1, HAND_BACK), (2, Verdict::Ack)] {
+        window.settle(offset, verdict);
+    }
+    let offset = window.take_handed_back().unwrap();
+    window.seek(offset);
+    assert!(!window.is_past(1) && window.is_past(0));
+    start(&mut window, 7);
+    assert_eq!(done(&window), Some(3));
+}
+
+#[test]
+fn what_comes_last_and_is_no_record_is_passed_over() {
+    let mut window = window([0, 1]);
+    for (offset, expected) in [(0, Some(1)), (1, Some(5))] {
+        window.skip_to(5);
+        window.settle(offset, Verdict::Ack);
+        window.skip_to(5);
+        assert_eq!(done(&window), expected, "after {offset}");
+    }
+    // Where the client was sent to, nothing was found yet.
+    window.seek(3);
+    window.skip_to(9);
+    assert_eq!(done(&window), Some(5));
+    assert!(window.is_past(2));
+    // A partition that has nothing else.
+    let mut window = begin(Inherited::Nothing);
+    window.skip_to(4);
+    assert_eq!(window.to_commit(false).unwrap().offset, 4);
+    assert!(!start(&mut window, 4));
+}
+
+#[test]
+fn a_record_is_settled_once() {
+    let mut window = window(0..2);
+    window.settle(0, HAND_BACK);
+    window.settle(0, Verdict::Ack);
+    assert_eq!(done(&window), None);
+    window.settle(7, Verdict::Ack);
+    assert!(window.is_in_flight());
+}
+
+#[test]
+fn the_group_knows_what_may_be_started_before_it_is() {
+    let mut window = begin(Inherited::Nothing);
+    assert!(!window.may_start(10), "nobody knows of it");
+    let checkpoint = window.to_commit(false).unwrap();
+    assert_eq!(checkpoint.offset, 10, "nothing is done");
+    assert!(checkpoint.started > 10);
+    for offset in 10..checkpoint.started {
+        window.on_committed(checkpoint);
+        assert!(window.may_start(offset));
+        window.take(offset);
+    }
+    assert!(!window.may_start(checkpoint.started));
+    // It is on its way before anybody has to wait for it, and further the faster they come.
+    window.on_commit_sent();
+    let next = window.to_commit(false).unwrap();
+    assert_eq!((next.offset, window.is_blocked()), (10, true));
+    assert!(next.started > checkpoint.started + 2, "{next:?}");
+}
+
+#[test]
+fn after_a_crash_those_are_in_doubt_that_may_have_been_started_and_no_others() {
+    let checkpoint = Checkpoint {
+        offset: 10,
+        started: 13,
+    };
+    let metadata = checkpoint.metadata();
+    assert_eq!(Checkpoint::of(10, &metadata), Some(checkpoint));
+    assert_eq!(Checkpoint::of(10, "somebody else's"), None);
+    for (inherited, first, expected) in [
+        (
+            Inherited::Checkpoint(checkpoint),
+            10,
+            [true, true, true, false],
+        ),
+        (
+            Inherited::Checkpoint(checkpoint),
+            12,
+            [true, false, false, false],
+        ),
+        (Inherited::Nothing, 10, [false; 4]),
+        // As many as can be in flight.
+        (Inherited::Unknown, 10, [true, true, false, false]),
+        // The topic was made anew.
+        (
+            Inherited::Checkpoint(checkpoint),
+            0,
+            [true, true, false, false],
+        ),
+    ] {
+        let mut window = begin(inherited);
+        let doubts: Vec<_> = (first..first + 4)
+            .map(|offset| start(&mut window, offset))
+            .collect();
+        assert_eq!(doubts, expected, "{inherited:?} from {first} on");
+    }
+}
+
+#[test]
+fn what_ended_in_order_is_in_doubt_for_nobody() {
+    let mut window = window(10..14);
+    window.settle(10, Verdict::Ack);
+    window.settle(11, HAND_BACK);
+    window.settle(13, Verdict::Ack);
+    let checkpoint = window.to_commit(true).unwrap();
+    let expected = Checkpoint {
+        offset: 11,
+        started: 13,
+    };
+    assert_eq!(checkpoint, expected, "12 is in flight");
+    window.on_committed(checkpoint);
+    window.settle(12, HAND_BACK);
+    let checkpoint = window.to_commit(true).unwrap();
+    assert_eq!((checkpoint.offset, checkpoint.started), (11, 11));
+    window.on_committed(checkpoint);
+    assert_eq!(window.to_commit(true), None);
+
+    // What a crash before left in doubt stays so.
+    let inherited = Checkpoint {
+        offset: 0,
+        started: 5,
+    };
+    let mut window = begin(Inherited::Checkpoint(inherited));
+    start(&mut window, 0);
+    window.settle(0, Verdict::Ack);
+    let checkpoint = window.to_commit(true).unwrap();
+    assert_eq!((checkpoint.offset, checkpoint.started), (1, 5));
+}
+
+#[test]
+fn a_settle_has_nothing_to_wait_for_where_the_run_ends_before_it() {
+    let mut window = window(0..3);
+    window.settle(0, Verdict::Ack);
+    window.settle(2, Verdict::Ack);
+    assert!(!window.is_settled(0), "not committed yet");
+    assert!(window.is_settled(2), "1 is in flight");
+    window.on_committed(window.to_commit(true).unwrap());
+    assert!(window.is_settled(0));
+}
+
+#[test]
+fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
+    for seed in 0..500 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut offsets: Vec<i64> = Vec::new();
+        let mut offset = random.i64(0..100);
+        for _ in 0..60 {
+            offset += random.i64(1..3);
+            offsets.push(offset);
+        }
+        let mut window = window(offsets.iter().copied());
+        let mut in_flight = offsets.clone();
+        random.shuffle(&mut in_flight);
+        while let Some(ended) = in_flight.pop() {
+            window.settle(ended, Verdict::Ack);
+            let lowest = in_flight.iter().min().copied();
+            if let Some(commit) = window.to_commit(random.bool()) {
+                let is_done = |lowest| commit.offset <= lowest;
+                assert!(lowest.is_none_or(is_done), "seed {seed}");
+                let last = in_flight.iter().max().copied();
+                assert!(Some(commit.started) > last, "seed {seed}");
+                if random.bool() {
+                    window.on_committed(commit);
+                }
+            }
+            let done = offsets.iter().filter(|offset| Some(**offset) < lowest);
+            if let Some(last) = done.max() {
+                assert_eq!(window.done, Some(last + 1), "seed {seed}");
+            }
+        }
+        assert_eq!(window.done, Some(offset + 1), "seed {seed}");
+        assert!(!window.is_in_flight() && window.records.is_empty());
+    }
+}

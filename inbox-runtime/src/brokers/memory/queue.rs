@@ -1,0 +1,361 @@
+//! One in-memory queue: its messages, its subscriptions, and what a settle does to them.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::num::NonZeroUsize;
+
+use inbox_core::{Capabilities, Delivery, Envelope, SettleToken, Verdict};
+use tokio::time::Instant;
+
+use super::log::{Effect, Settled};
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) ready: VecDeque<Message>,
+    /// Handed back with a delay, in the order of their due times.
+    delayed: Vec<(Instant, Message)>,
+    subscriptions: BTreeMap<u32, Subscription>,
+    pub(super) lost_acks: Vec<LostAckRule>,
+    pub(super) failing_opens: u32,
+    pub(super) delivery_limit: Option<u32>,
+    pub(super) dropped: Vec<Envelope>,
+    most_outstanding: usize,
+    opened: u64,
+}
+
+/// One copy of a message in a queue.
+pub(super) struct Message {
+    pub(super) copy: u64,
+    pub(super) envelope: Envelope,
+    pub(super) deliveries: u32,
+    /// How many acks of it are still to be forgotten.
+    pub(super) repeats: u32,
+}
+
+/// The broker's side of an assignment.
+struct Subscription {
+    prefetch: usize,
+    capabilities: Capabilities,
+    status: Status,
+    issued: u32,
+    outstanding: BTreeMap<u32, Outstanding>,
+    /// Tokens whose delivery was taken away before they were used.
+    void: HashSet<u32>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Status {
+    Open,
+    Stopped,
+    Lost(&'static str),
+}
+
+struct Outstanding {
+    message: Message,
+    due: Option<Instant>,
+}
+
+pub(super) struct LostAckRule {
+    /// `None`: whichever ack comes first.
+    pub(super) of: Option<(String, u32)>,
+    pub(super) how: LostAck,
+}
+
+/// How an ack gets lost on its way to the broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LostAck {
+    /// The settle succeeds, but the message is redelivered.
+    Silently,
+    /// The settle is answered `SettleError::Gone`, and the message comes again.
+    Gone,
+    /// The connection breaks: the settle is answered `SettleError::Gone`, the assignment is lost, and
+    /// everything that it had not settled comes again.
+    Disconnect,
+}
+
+/// What a queue of a [`MemoryBroker`](crate::brokers::MemoryBroker) holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueState {
+    /// Messages that can be delivered now.
+    pub ready: usize,
+    /// Messages that wait for their delay to end.
+    pub delayed: usize,
+    /// Deliveries that are not settled.
+    pub outstanding: usize,
+    /// The most deliveries that one assignment ever had unsettled at a time; never above its prefetch.
+    pub most_outstanding: usize,
+    /// How many assignments were opened.
+    pub opened: u64,
+}
+
+pub(super) enum Next {
+    Delivery(Box<Delivery>),
+    /// Nothing to deliver before something changes, or before this instant.
+    Nothing(Option<Instant>),
+    End,
+    Lost(&'static str),
+}
+
+impl Queue {
+    pub(super) fn subscribe(
+        &mut self,
+        id: u32,
+        prefetch: NonZeroUsize,
+        capabilities: Capabilities,
+    ) {
+        self.opened += 1;
+        let subscription = Subscription {
+            prefetch: prefetch.get(),
+            capabilities,
+            status: Status::Open,
+            issued: 0,
+            outstanding: BTreeMap::new(),
+            void: HashSet::new(),
+        };
+        self.subscriptions.insert(id, subscription);
+    }
+
+    pub(super) fn stop(&mut self, id: u32) {
+        if let Some(subscription) = self.subscriptions.get_mut(&id)
+            && subscription.status == Status::Open
+        {
+            subscription.status = Status::Stopped;
+        }
+    }
+
+    pub(super) fn unsubscribe(&mut self, id: u32) {
+        self.disconnect(id, "it was dropped");
+        self.subscriptions.remove(&id);
+    }
+
+    pub(super) fn is_gone(&self, id: u32) -> bool {
+        self.subscriptions
+            .get(&id)
+            .is_none_or(|subscription| matches!(subscription.status, Status::Lost(_)))
+    }
+
+    pub(super) fn state(&mut self) -> QueueState {
+        self.advance(Instant::now());
+        QueueState {
+            ready: self.ready.len(),
+            delayed: self.delayed.len(),
+            outstanding: self.outstanding(),
+            most_outstanding: self.most_outstanding,
+            opened: self.opened,
+        }
+    }
+
+    fn outstanding(&self) -> usize {
+        self.subscriptions
+            .values()
+            .map(|subscription| subscription.outstanding.len())
+            .sum()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.ready.is_empty() && self.delayed.is_empty() && self.outstanding() == 0
+    }
+
+    /// Releases the delayed messages that are due, and requeues expired deliveries.
+    fn advance(&mut self, now: Instant) {
+        let due = self.delayed.partition_point(|(at, _)| *at <= now);
+        self.ready
+            .extend(self.delayed.drain(..due).map(|(_, message)| message));
+        let mut expired = Vec::new();
+        for subscription in self.subscriptions.values_mut() {
+            if subscription.capabilities.settle_window.is_none() {
+                continue;
+            }
+            let is_over = |_: &u32, one: &mut Outstanding| one.due.is_some_and(|due| due <= now);
+            for (number, outstanding) in subscription.outstanding.extract_if(.., is_over) {
+                subscription.void.insert(number);
+                expired.push(outstanding.message);
+            }
+        }
+        self.requeue(expired);
+    }
+
+    /// When the next delay or settle window ends.
+    fn next_due(&self) -> Option<Instant> {
+        let delayed = self.delayed.first().map(|(at, _)| *at);
+        let expiring = self
+            .subscriptions
+            .values()
+            .flat_map(|subscription| subscription.outstanding.values())
+            .filter_map(|outstanding| outstanding.due);
+        expiring.chain(delayed).min()
+    }
+
+    /// Puts messages back in front, in order. Returns whether the delivery limit dropped any.
+    fn requeue(&mut self, messages: Vec<Message>) -> bool {
+        let mut dropped = false;
+        for message in messages.into_iter().rev() {
+            if self
+                .delivery_limit
+                .is_some_and(|limit| message.deliveries > limit)
+            {
+                dropped = true;
+                self.dropped.push(message.envelope);
+            } else {
+                self.ready.push_front(message);
+            }
+        }
+        dropped
+    }
+
+    fn delay(&mut self, until: Instant, message: Message) {
+        let index = self.delayed.partition_point(|(at, _)| *at <= until);
+        self.delayed.insert(index, (until, message));
+    }
+
+    pub(super) fn disconnect_all(&mut self, why: &'static str) {
+        let ids: Vec<u32> = self.subscriptions.keys().copied().collect();
+        // From the youngest, so that what the oldest holds comes back in front.
+        for id in ids.into_iter().rev() {
+            self.disconnect(id, why);
+        }
+    }
+
+    fn disconnect(&mut self, id: u32, why: &'static str) {
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        subscription.status = Status::Lost(why);
+        let outstanding = std::mem::take(&mut subscription.outstanding);
+        subscription.void.extend(outstanding.keys());
+        let lease = subscription.capabilities.lease;
+        let messages = outstanding.into_values().map(|o| o.message);
+        match lease {
+            Some(lease) => {
+                let until = Instant::now() + lease;
+                messages.for_each(|message| self.delay(until, message));
+            }
+            None => {
+                self.requeue(messages.collect());
+            }
+        }
+    }
+
+    pub(super) fn take(&mut self, id: u32) -> Next {
+        let now = Instant::now();
+        self.advance(now);
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return Next::End;
+        };
+        match subscription.status {
+            Status::Stopped => return Next::End,
+            Status::Lost(why) => return Next::Lost(why),
+            Status::Open => {}
+        }
+        if subscription.outstanding.len() < subscription.prefetch
+            && let Some(mut message) = self.ready.pop_front()
+        {
+            let earlier = message.deliveries;
+            message.deliveries += 1;
+            subscription.issued += 1;
+            let token = SettleToken::new(token_number(id, subscription.issued));
+            let delivery = Delivery::new(message.envelope.clone(), token)
+                .redelivered(earlier > 0)
+                .earlier_deliveries(
+                    subscription
+                        .capabilities
+                        .counts_deliveries
+                        .then_some(earlier),
+                );
+            let due = subscription
+                .capabilities
+                .settle_window
+                .map(|window| now + window);
+            subscription
+                .outstanding
+                .insert(subscription.issued, Outstanding { message, due });
+            self.most_outstanding = self.most_outstanding.max(subscription.outstanding.len());
+            return Next::Delivery(Box::new(delivery));
+        }
+        Next::Nothing(self.next_due())
+    }
+
+    /// The rule that loses this ack, if there is one; it is used up.
+    fn lost_ack(&mut self, message: &Message) -> Option<LostAck> {
+        let index = self.lost_acks.iter().position(|rule| match &rule.of {
+            None => true,
+            Some((id, delivery)) => {
+                message.envelope.id.as_ref() == Some(id) && message.deliveries == *delivery
+            }
+        })?;
+        Some(self.lost_acks.remove(index).how)
+    }
+
+    pub(super) fn settle(&mut self, id: u32, number: u64, verdict: Verdict, entry: &mut Settled) {
+        let now = Instant::now();
+        self.advance(now);
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            entry.effect = Effect::Gone;
+            return;
+        };
+        // Half of the number is the assignment's, so a token cannot settle anything of another one.
+        let delivery = number as u32;
+        if number != token_number(id, delivery) || delivery == 0 || delivery > subscription.issued {
+            entry.effect = Effect::Foreign;
+            return;
+        }
+        let Some(Outstanding { mut message, .. }) = subscription.outstanding.remove(&delivery)
+        else {
+            entry.effect = if subscription.void.remove(&delivery) {
+                Effect::Gone
+            } else {
+                Effect::Twice
+            };
+            return;
+        };
+        let longest_delay = subscription.capabilities.longest_delay;
+        entry.message_id.clone_from(&message.envelope.id);
+        entry.copy = message.copy;
+        entry.delivery = message.deliveries;
+        entry.effect = match verdict {
+            Verdict::HandBack { delay } => match (delay, longest_delay) {
+                (Some(delay), Some(longest)) if !delay.is_zero() => {
+                    self.delay(now + delay.min(longest), message);
+                    Effect::Done
+                }
+                _ if self.requeue(vec![message]) => Effect::Dropped,
+                _ => Effect::Done,
+            },
+            // An ack; `Verdict` is non-exhaustive.
+            _ => match self.lost_ack(&message) {
+                Some(LostAck::Silently) => {
+                    self.requeue(vec![message]);
+                    Effect::AckLost
+                }
+                Some(LostAck::Gone) => {
+                    self.requeue(vec![message]);
+                    Effect::Gone
+                }
+                Some(LostAck::Disconnect) => {
+                    // It goes back together with the others, so that they keep their order.
+                    if let Some(subscription) = self.subscriptions.get_mut(&id) {
+                        subscription
+                            .outstanding
+                            .insert(delivery, Outstanding { message, due: None });
+                    }
+                    self.disconnect(id, "the connection broke during an ack");
+                    if let Some(subscription) = self.subscriptions.get_mut(&id) {
+                        subscription.void.remove(&delivery);
+                    }
+                    Effect::Gone
+                }
+                None if message.repeats > 0 => {
+                    message.repeats -= 1;
+                    self.requeue(vec![message]);
+                    Effect::AckLost
+                }
+                None => Effect::Done,
+            },
+        };
+    }
+}
+
+const fn token_number(assignment: u32, delivery: u32) -> u64 {
+    (assignment as u64) << 32 | delivery as u64
+}

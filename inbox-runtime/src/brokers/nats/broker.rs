@@ -1,0 +1,356 @@
+//! The address of a NATS server, its credentials, and connecting to it.
+
+use std::fmt;
+use std::time::Duration;
+
+use async_nats::{ConnectErrorKind, ConnectOptions, ServerAddr};
+use inbox_core::SourceError;
+use percent_encoding::percent_decode_str;
+
+use super::connection::{Connection, LastError};
+use crate::brokers::common::without_password;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An address that always refuses connections.
+const NOWHERE: &str = "nats://127.0.0.1:0";
+
+/// A NATS server (or cluster) with JetStream and how to connect to it; makes sources and publishers.
+///
+/// Each open source has a connection of its own, and so has each publisher. The feature `nats-tls` lets them be
+/// encrypted.
+///
+/// ```
+/// use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+///
+/// let broker = Nats::new("nats://shop:secret@nats.internal:4222");
+/// let orders = broker
+///     .consumer("ORDERS", "billing")
+///     .declare(ConsumerDeclaration::new().filter("orders.placed"));
+/// let publisher = broker.publisher();
+/// ```
+#[derive(Clone)]
+pub struct Nats {
+    url: String,
+    user: Option<(String, String)>,
+    token: Option<String>,
+    connection_name: Option<String>,
+    domain: Option<String>,
+}
+
+impl Nats {
+    /// The server at `nats://user:password@host:port`, or several of one cluster with `,` between them. With `tls` in
+    /// place of `nats` an unencrypted connection is refused.
+    ///
+    /// Nothing is parsed or connected here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the
+    /// source. What has a meaning in a URL is escaped in user and password (`%40` for `@`). A user without a password is
+    /// taken for a token, as NATS has it. Of several servers, the first that has them says user and password for all.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self {
+            url: url.into(),
+            user: None,
+            token: None,
+            connection_name: None,
+            domain: None,
+        }
+    }
+
+    /// User and password, without escaping. They override those in the URL.
+    #[must_use]
+    pub fn user(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
+        self.user = Some((user.into(), password.into()));
+        self
+    }
+
+    /// The token that the server asks for instead of user and password.
+    #[must_use]
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(token.into());
+        self
+    }
+
+    /// The name under which the server lists the connections.
+    #[must_use]
+    pub fn connection_name(mut self, name: impl Into<String>) -> Self {
+        self.connection_name = Some(name.into());
+        self
+    }
+
+    /// The JetStream domain that has the streams, where it is not the one of the server that is connected to (a leaf
+    /// node of a hub).
+    #[must_use]
+    pub fn domain(mut self, domain: impl Into<String>) -> Self {
+        self.domain = Some(domain.into());
+        self
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.addresses().err());
+        if self.token.is_some() && self.user.is_some() {
+            problems.push(
+                "NATS takes either a user or a token: leave `user` or `token` of `Nats` off"
+                    .to_owned(),
+            );
+        }
+        if let Some(domain) = &self.domain
+            && !is_name(domain)
+        {
+            problems.push(format!(
+                "`{domain}` cannot be the name of a JetStream domain: change it in `Nats::domain`"
+            ));
+        }
+        problems
+    }
+
+    fn addresses(&self) -> Result<Vec<ServerAddr>, String> {
+        const FORM: &str = "write it as `nats://user:password@host:port`";
+        let address = |url: &str| {
+            let wrong = |why: &str, remedy: &str| {
+                format!("the NATS url {} {why}: {remedy}", without_secret(url))
+            };
+            // The parser's error could contain the password.
+            let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
+            match address.scheme() {
+                "nats" => {}
+                "tls" if cfg!(feature = "nats-tls") => {}
+                "tls" => {
+                    return Err(wrong(
+                        "asks for encryption",
+                        "switch the feature `nats-tls` of inbox-runtime on",
+                    ));
+                }
+                _ => return Err(wrong("is for web sockets, which are not supported", FORM)),
+            }
+            if address.host().is_empty() {
+                return Err(wrong("names no host", FORM));
+            }
+            Ok(address)
+        };
+        self.url.split(',').map(str::trim).map(address).collect()
+    }
+
+    fn credentials(&self, addresses: &[ServerAddr]) -> Option<Credentials> {
+        let in_url = || {
+            let user = addresses.iter().find(|address| address.has_user_pass())?;
+            let name = unescaped(user.username()?);
+            Some(match user.password() {
+                Some(password) => Credentials::User(name, unescaped(password)),
+                None => Credentials::Token(name),
+            })
+        };
+        match (&self.user, &self.token) {
+            (Some((user, password)), _) => Some(Credentials::User(user.clone(), password.clone())),
+            (None, Some(token)) => Some(Credentials::Token(token.clone())),
+            (None, None) => in_url(),
+        }
+    }
+
+    fn shown(&self) -> String {
+        let urls = self.url.split(',').map(str::trim).map(without_secret);
+        urls.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Opens a connection that does not reconnect.
+    pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
+        let addresses = self.addresses().map_err(SourceError::new)?;
+        let last_error = LastError::default();
+        let mut options = ConnectOptions::new()
+            .connection_timeout(CONNECT_TIMEOUT)
+            .request_timeout(Some(REQUEST_TIMEOUT))
+            .retain_servers_order()
+            .ignore_discovered_servers()
+            .max_reconnects(addresses.len())
+            .event_callback({
+                let last_error = last_error.clone();
+                move |event| {
+                    last_error.record(&event);
+                    std::future::ready(())
+                }
+            });
+        if !cfg!(feature = "nats-tls") {
+            // Without TLS support the client panics if the server requires TLS. An unreadable certificate turns that
+            // into an error.
+            options = options.add_root_certificates("".into());
+        }
+        // The client itself does not look for them in the URL.
+        options = match self.credentials(&addresses) {
+            Some(Credentials::User(user, password)) => options.user_and_password(user, password),
+            Some(Credentials::Token(token)) => options.token(token),
+            None => options,
+        };
+        if let Some(name) = &self.connection_name {
+            options = options.name(name);
+        }
+        let client = options
+            .connect(addresses)
+            .await
+            .map_err(|error| SourceError::new(self.refusal(error.kind(), &error)))?;
+        // A silent reconnect would send stale acks and pull requests. With no server to go to, the client ends instead.
+        client.set_server_pool(NOWHERE).await.map_err(|error| {
+            SourceError::new(format!("NATS at {} was lost ({error})", self.shown()))
+        })?;
+        Ok(Connection::new(client, self.domain.as_deref(), last_error))
+    }
+
+    /// Explains a failed connect, with a remedy.
+    fn refusal(&self, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
+        let remedy = match kind {
+            ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
+                "check user and password, or the token, given to `Nats`"
+            }
+            ConnectErrorKind::Tls if cfg!(feature = "nats-tls") => {
+                "check the server's certificate, and that it speaks TLS on this port"
+            }
+            ConnectErrorKind::Tls => {
+                "it wants encryption: switch the feature `nats-tls` of inbox-runtime on"
+            }
+            _ => "check that the server runs, and host and port in the url given to `Nats::new`",
+        };
+        format!(
+            "NATS at {} cannot be connected to ({error}): {remedy}",
+            self.shown()
+        )
+    }
+}
+
+impl fmt::Debug for Nats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Nats")
+            .field("url", &self.shown())
+            .field("connection_name", &self.connection_name)
+            .field("domain", &self.domain)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Like [`without_password`], and also hides a token, which stands alone before the `@`.
+fn without_secret(url: &str) -> String {
+    let after_scheme = url.find("://").map_or(0, |at| at + 3);
+    match url[after_scheme..].rsplit_once('@') {
+        Some((token, place)) if !token.contains(':') => {
+            format!("`{}***@{place}`", &url[..after_scheme])
+        }
+        _ => without_password(url),
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Credentials {
+    User(String, String),
+    Token(String),
+}
+
+fn unescaped(part: &str) -> String {
+    percent_decode_str(part).decode_utf8_lossy().into_owned()
+}
+
+/// Whether it can be a token of a subject: a name of a stream, a consumer or a domain.
+pub(super) fn is_name(name: &str) -> bool {
+    !name.is_empty()
+        && !name.contains(['.', '*', '>', '/', '\\'])
+        && !name.contains(|c: char| c.is_whitespace() || c.is_control())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_urls_are_named_without_their_password() {
+        for (url, says) in [
+            ("", "names no host"),
+            ("nats://u:secret@h:port", "cannot be parsed"),
+            ("http://u:secret@h", "cannot be parsed"),
+            ("ws://u:secret@h", "web sockets"),
+            ("nats://h,nats://u:secret@h:port", "`nats://u:***@h:port`"),
+        ] {
+            let problems = Nats::new(url).problems();
+            assert_eq!(problems.len(), 1, "{url}: {problems:?}");
+            assert!(problems[0].contains(says), "{url}: {problems:?}");
+            assert!(!problems[0].contains("secret"), "{url}: {problems:?}");
+        }
+        for url in [
+            "nats://h",
+            "h",
+            "nats://u:p@h:1",
+            "nats://a:1, nats://b:2",
+            "nats://[::1]:4222",
+        ] {
+            assert!(Nats::new(url).problems().is_empty(), "{url}");
+        }
+        let encrypted = Nats::new("tls://h").problems();
+        assert_eq!(encrypted.is_empty(), cfg!(feature = "nats-tls"));
+    }
+
+    #[test]
+    fn no_secret_is_ever_shown() {
+        let broker = Nats::new("nats://u:secret@h:1,nats://secret@g:1,secret@f")
+            .user("u", "secret")
+            .token("secret");
+        let shown = format!("{broker:?} {:?}", broker.consumer("S", "c"));
+        assert!(!shown.contains("secret"), "{shown}");
+        assert_eq!(
+            broker.shown(),
+            "`nats://u:***@h:1`, `nats://***@g:1`, `***@f`"
+        );
+        assert_eq!(broker.problems().len(), 1, "{:?}", broker.problems());
+    }
+
+    #[test]
+    fn who_one_is_stands_in_the_url_or_in_the_options() {
+        let user = |user: &str, password: &str| {
+            Some(Credentials::User(user.to_owned(), password.to_owned()))
+        };
+        let token = |token: &str| Some(Credentials::Token(token.to_owned()));
+        for (broker, expected) in [
+            (Nats::new("nats://h"), None),
+            (Nats::new("nats://u:p@h"), user("u", "p")),
+            (Nats::new("nats://h,nats://u:p@g"), user("u", "p")),
+            (
+                Nats::new("nats://u%40x:%c3%a4%2F%zz@h"),
+                user("u@x", "ä/%zz"),
+            ),
+            (Nats::new("nats://s3cret@h"), token("s3cret")),
+            (Nats::new("nats://u:p@h").user("a", "@"), user("a", "@")),
+            (Nats::new("nats://u:p@h").token("t"), token("t")),
+        ] {
+            let addresses = broker.addresses().unwrap();
+            assert!(broker.credentials(&addresses) == expected, "{broker:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_that_wants_encryption_is_an_error_and_no_panic() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let broker = Nats::new(format!("nats://{}", listener.local_addr().unwrap()));
+        let server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let info = b"INFO {\"tls_required\":true,\"max_payload\":1024}\r\n";
+            stream.write_all(info).await.unwrap();
+            let mut hello = [0; 1];
+            let _ = stream.read(&mut hello).await;
+        });
+        let Err(error) = broker.connect().await else {
+            panic!("connected without encryption");
+        };
+        let said = error.to_string();
+        let built = if cfg!(feature = "nats-tls") {
+            "cannot be connected to"
+        } else {
+            "feature `nats-tls`"
+        };
+        assert!(said.contains(built), "{said}");
+        server.await.unwrap();
+    }
+
+    #[test]
+    fn odd_domains_are_refused() {
+        for (domain, right) in [("hub", true), ("", false), ("a.b", false), ("a b", false)] {
+            let broker = Nats::new("nats://h").domain(domain);
+            assert_eq!(broker.problems().is_empty(), right, "{domain}");
+        }
+    }
+}
