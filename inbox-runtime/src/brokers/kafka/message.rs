@@ -1,10 +1,11 @@
 //! Kafka records as envelopes, and back.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use inbox_core::Envelope;
-use rdkafka::message::{Header, Headers as _, Message, OwnedHeaders};
+use rdkafka::message::{Header, Headers, Message, OwnedHeaders};
 
 use crate::brokers::common::property;
 
@@ -27,11 +28,7 @@ pub(super) fn envelope(
 ) -> Envelope {
     let payload = record.payload().unwrap_or_default();
     let mut envelope = Envelope::new(Bytes::copy_from_slice(payload));
-    for header in record
-        .headers()
-        .into_iter()
-        .flat_map(|headers| headers.iter())
-    {
+    for header in record.headers().into_iter().flat_map(readable) {
         if let Some(value) = header.value {
             envelope
                 .headers
@@ -53,6 +50,12 @@ pub(super) fn envelope(
         _ => None,
     };
     envelope
+}
+
+/// Leaves out headers whose name is not UTF-8. Brokers accept them, and rdkafka has no way to look that does not panic.
+fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
+    (0..headers.count())
+        .filter_map(|index| catch_unwind(AssertUnwindSafe(|| headers.try_get(index))).ok()?)
 }
 
 /// A key that a database cannot store as text is hex-encoded, so that different keys stay different.
