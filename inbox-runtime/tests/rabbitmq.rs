@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::IdProblem;
 use inbox_runtime::brokers::{Declaration, QueueKind, RabbitMq, RabbitMqSource};
@@ -749,7 +749,7 @@ async fn a_stopped_source_settles_what_it_took_and_returns_the_rest() {
     server.until_counts(&queue, (1, 1)).await;
     assignment.deliveries.stop().await;
     assert!(assignment.deliveries.next().await.unwrap().is_none());
-    // The rest is there for others while "a" is still in work.
+    // The rest is there for others while "a" is still in flight.
     server.until_counts(&queue, (3, 0)).await;
     settle(&assignment, delivery.token, Verdict::Ack)
         .await
@@ -887,11 +887,9 @@ async fn wrong_credentials_name_the_setting_and_no_password() {
 async fn a_server_that_does_not_answer_is_given_up() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let started = Instant::now();
     let url = format!("amqp://127.0.0.1:{port}/%2f?connection_timeout=300");
     let error = refused(&RabbitMq::new(url).queue("orders")).await;
-    assert!(error.contains("did not answer"), "{error}");
-    assert!(started.elapsed() < Duration::from_secs(10));
+    assert!(error.contains("did not answer within 300ms"), "{error}");
 }
 
 #[tokio::test]

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use inbox_core::Publisher as _;
 use inbox_runtime::Envelope;
 use inbox_runtime::brokers::{Declaration, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource};
-use lapin::options::{BasicGetOptions, QueueDeclareOptions};
+use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Connection, ConnectionProperties};
+use lapin::{BasicProperties, Connection, ConnectionProperties};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -150,6 +150,22 @@ impl TestQueue {
             .publish(&self.name, &message)
             .await
             .expect("not published");
+    }
+
+    /// Publishes empty messages `m-1`, `m-2`, .. in order, without waiting for the server's disk.
+    ///
+    /// # Panics
+    ///
+    /// When the connection is lost.
+    pub async fn fill(&self, messages: usize) {
+        for n in 1..=messages {
+            let id = BasicProperties::default().with_message_id(format!("m-{n}").into());
+            let options = BasicPublishOptions::default();
+            self.channel
+                .basic_publish("".into(), self.name.as_str().into(), options, b"", id)
+                .await
+                .expect("not published");
+        }
     }
 
     /// What is to be seen of it now.

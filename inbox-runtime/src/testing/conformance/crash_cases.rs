@@ -13,7 +13,8 @@ use super::impaired::{HidesWindow, LosesAck};
 use super::ledger;
 use super::process::{Process, new_runtime};
 use super::rig::{Rig, Setup};
-use crate::testing::{Patience, Step};
+use crate::testing::Step;
+use crate::testing::patience::Patience;
 
 pub(super) async fn lost_ack<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;

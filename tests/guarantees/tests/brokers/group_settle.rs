@@ -1,4 +1,4 @@
-//! Many acks go to RabbitMQ in one frame, and none of them acks what is still in work.
+//! Many acks go to RabbitMQ in one frame, and none of them acks what is still in flight.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
@@ -20,7 +20,7 @@ use sqlx::Postgres;
 
 const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
 
-/// A queue with messages m-1, m-2, .. all delivered, and one more that stays in work; the connection between broker and
+/// A queue with messages m-1, m-2, .. all delivered, and one more that stays in flight; the connection between broker and
 /// adapter in view.
 struct Scene {
     queue: TestQueue,
@@ -35,9 +35,7 @@ impl Scene {
     async fn with(messages: usize) -> Self {
         let messages = messages + 1;
         let queue = TestQueue::new(QueueKind::Classic).await;
-        for n in 1..=messages {
-            queue.publish(order(&format!("m-{n}"))).await;
-        }
+        queue.fill(messages).await;
         let frames = SettleFrames::default();
         let tap = frames.tap(queue.server()).await;
         let source = queue.source_through(tap.address());
@@ -107,7 +105,7 @@ impl Scene {
         self.tap.cut();
         // All that a lost channel had comes back in one step, the last message with it.
         let back = u32::try_from(expected.len()).unwrap();
-        eventually("what was in work is back", || async {
+        eventually("what was in flight is back", || async {
             self.queue.seen().await.ready >= back
         })
         .await;
@@ -135,7 +133,7 @@ async fn a_hundred_acks_in_one_call_are_one_frame() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_in_work_is_not_acked_with_what_came_after_it() {
+async fn what_is_in_flight_is_not_acked_with_what_came_after_it() {
     let mut scene = Scene::with(20).await;
     let others: Vec<usize> = (1..=20).filter(|n| *n != 9).collect();
     let singly = (10..=20).map(SettleFrame::Ack);
@@ -205,7 +203,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
     const MESSAGES: usize = 2_000;
     const WORKERS: usize = 8;
     let mut scene = Scene::with(MESSAGES).await;
-    let stays_in_work = |n: usize| n.is_multiple_of(97);
+    let stays_in_flight = |n: usize| n.is_multiple_of(97);
     let mut calls: Vec<Vec<Vec<(SettleToken, Verdict)>>> =
         (0..WORKERS).map(|_| Vec::new()).collect();
     let mut n = 1;
@@ -213,7 +211,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
         // As workers get them that share what is there: one transaction here, the next there.
         let together = 1 + (n * 7) % 5;
         let asked: Vec<_> = (n..n + together)
-            .filter(|n| *n <= MESSAGES && !stays_in_work(*n))
+            .filter(|n| *n <= MESSAGES && !stays_in_flight(*n))
             .map(|n| (n, Verdict::Ack))
             .collect();
         n += together;
@@ -242,8 +240,8 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
         .iter()
         .filter(|frame| matches!(frame, SettleFrame::AckUpTo(_)));
     assert!(many.count() > 1, "nothing was acked together");
-    let in_work = (1..=MESSAGES).filter(|n| stays_in_work(*n));
-    scene.comes_again(in_work).await;
+    let in_flight = (1..=MESSAGES).filter(|n| stays_in_flight(*n));
+    scene.comes_again(in_flight).await;
 }
 
 #[inbox_handler(consumer = "billing", on = "OrderPlaced")]

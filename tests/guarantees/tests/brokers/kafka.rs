@@ -677,7 +677,8 @@ async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
         member.stop().await;
     }
     assert_eq!(topic.committed().await, topic.ends().await);
-    let billed = "SELECT count(DISTINCT message_id) FROM ledger";
+    assert_eq!(sandbox.balance("acc-1").await, 100 * i64::from(messages));
+    let billed = "SELECT count(DISTINCT msg_id) FROM ledger";
     assert_eq!(
         Postgres::number(&sandbox.pool, billed).await,
         i64::from(messages)

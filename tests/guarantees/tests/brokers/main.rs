@@ -6,3 +6,4 @@ mod group_settle;
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod scene;

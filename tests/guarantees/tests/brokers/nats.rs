@@ -2,16 +2,15 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
-use std::collections::HashMap;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{Learned, Needs, Publisher as _, Source};
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::proxy::FaultProxy;
-use inbox_guarantees::recorded::{Record, Recorded};
+use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
@@ -20,47 +19,13 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
 use inbox_runtime::testing::{Patience, Step};
 use inbox_runtime::{
-    Attempt, Condition, Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId,
-    Monitor, PublishError, RetryPolicy, State, Tx, Verdict, inbox_handler,
+    Attempt, Condition, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor,
+    PublishError, RetryPolicy, State, Tx, Verdict, inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;
-use tokio::sync::Semaphore;
 
-/// What the handler saw and how it is to behave, by the message's id.
-#[derive(Clone)]
-struct Scene(Arc<SceneState>);
-
-struct SceneState {
-    entries: Mutex<HashMap<String, Vec<Instant>>>,
-    /// `slow-..` messages pass one at a time, as often as the test says.
-    permits: Semaphore,
-}
-
-impl Scene {
-    fn new() -> Self {
-        Self(Arc::new(SceneState {
-            entries: Mutex::default(),
-            permits: Semaphore::new(0),
-        }))
-    }
-
-    fn enter(&self, id: &str) {
-        let mut entries = self.0.entries.lock().unwrap();
-        let entries = entries.entry(id.to_owned()).or_default();
-        entries.push(Instant::now());
-    }
-
-    fn entries(&self, id: &str) -> Vec<Instant> {
-        let entries = self.0.entries.lock().unwrap();
-        entries.get(id).cloned().unwrap_or_default()
-    }
-
-    /// Lets `n` slow messages pass.
-    fn pass(&self, n: usize) {
-        self.0.permits.add_permits(n);
-    }
-}
+use super::scene::{Scene, recorded};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -82,7 +47,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.0.permits.acquire().await.map_err(|_| "closed")?.forget();
+                scene.wait().await;
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -483,16 +448,6 @@ on_each_database! {
         sandbox.assert_stored_once("fails-thrice-1").await;
         stream.until_all_acked().await;
     }
-}
-
-fn recorded<Db: InboxDatabase>(
-    builder: InboxBuilder<Db>,
-    scene: &Scene,
-    source: JetStreamSource,
-) -> (InboxBuilder<Db>, Record) {
-    let (source, record) = Recorded::new(source);
-    let builder = builder.source("orders", source).state(scene.clone());
-    (builder, record)
 }
 
 fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {

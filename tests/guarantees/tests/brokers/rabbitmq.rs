@@ -2,66 +2,27 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
 use inbox_guarantees::proxy::{AtCommit, Proxied};
 use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
-use inbox_guarantees::recorded::{Record, Recorded};
+use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database, order, workers,
 };
 use inbox_runtime::brokers::{QueueKind, RabbitMqSource};
 use inbox_runtime::{
-    Attempt, Envelope, Handler, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId,
-    RetryPolicy, State, Tx, inbox_handler,
+    Attempt, Envelope, Handler, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State,
+    Tx, inbox_handler,
 };
 use lapin::types::AMQPValue;
 use sqlx::pool::PoolOptions;
-use tokio::sync::{Barrier, Semaphore};
+use tokio::sync::Barrier;
 
-/// What the handler saw and how it is to behave, by the message's id.
-#[derive(Clone)]
-struct Scene(Arc<SceneState>);
-
-struct SceneState {
-    entries: Mutex<HashMap<String, Vec<Instant>>>,
-    /// `slow-..` messages pass one at a time, as often as the test says.
-    permits: Semaphore,
-}
-
-impl Scene {
-    fn new() -> Self {
-        Self(Arc::new(SceneState {
-            entries: Mutex::default(),
-            permits: Semaphore::new(0),
-        }))
-    }
-
-    fn enter(&self, id: &str) {
-        let mut entries = self.0.entries.lock().unwrap();
-        let entries = entries.entry(id.to_owned()).or_default();
-        entries.push(Instant::now());
-    }
-
-    fn entries(&self, id: &str) -> Vec<Instant> {
-        self.0
-            .entries
-            .lock()
-            .unwrap()
-            .get(id)
-            .cloned()
-            .unwrap_or_default()
-    }
-
-    /// Lets `n` slow messages pass.
-    fn pass(&self, n: usize) {
-        self.0.permits.add_permits(n);
-    }
-}
+use super::scene::{Scene, recorded};
 
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
@@ -80,7 +41,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.0.permits.acquire().await.map_err(|_| "closed")?.forget();
+                scene.wait().await;
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -507,16 +468,6 @@ async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
         Box::pin(mysql::across_a_restart(&url, &restart)),
         Box::pin(sqlite::across_a_restart(&url, &restart))
     );
-}
-
-fn recorded<Db: InboxDatabase>(
-    builder: InboxBuilder<Db>,
-    scene: &Scene,
-    source: RabbitMqSource,
-) -> (InboxBuilder<Db>, Record) {
-    let (source, record) = Recorded::new(source);
-    let builder = builder.source("orders", source).state(scene.clone());
-    (builder, record)
 }
 
 /// A quorum queue that gives a message to a dead letter queue at its third delivery.
