@@ -7,7 +7,7 @@ use std::sync::Arc;
 use inbox_core::InboxDatabase;
 use tokio::task::JoinHandle;
 
-use crate::model::{Context, Job, Route};
+use crate::model::{Context, Route};
 use crate::observe::Monitor;
 use crate::operate::{Purge, PurgePolicy};
 use crate::process::{hand_back, run_worker};
@@ -73,6 +73,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
 
     async fn run(self) -> Stopped {
         let cx = &self.cx;
+        let _when_it_panics = cx.stop.clone().drop_guard();
         let routes = self.receivers.iter().map(|receiver| &receiver.route);
         let database = DatabaseReceiver::new(Arc::clone(cx), routes, &self.any_source);
         let mut tasks = vec![tokio::spawn(database.run())];
@@ -108,24 +109,16 @@ impl<Db: InboxDatabase> Inbox<Db> {
             };
             tokio::select! {
                 biased;
-                jobs = unstarted => handed_back += hand_back_all(jobs).await,
+                jobs = unstarted => handed_back += hand_back(jobs, None).await,
                 cut_off = &mut ending => break cut_off,
             }
         };
-        handed_back += hand_back_all(cx.queue.try_drain()).await;
+        handed_back += hand_back(cx.queue.try_drain(), None).await;
         Stopped {
             handed_back,
             cut_off,
         }
     }
-}
-
-async fn hand_back_all<Db: InboxDatabase>(jobs: Vec<Job<Db>>) -> usize {
-    let count = jobs.len();
-    for job in jobs {
-        hand_back(job, None).await;
-    }
-    count
 }
 
 async fn joined<T: Default>(task: JoinHandle<T>) -> T {

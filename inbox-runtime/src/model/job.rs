@@ -24,7 +24,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) tasks: SmallVec<[Task<Db>; 1]>,
     /// The task whose turn it is. A pass through the steps works on one task.
     pub(crate) current: usize,
-    /// The largest group that it may join. `None`: a *fresh* job, with one consumer and no past, joins any.
+    /// The largest group that it may join. A [fresh](Self::is_fresh) job joins any.
     pub(crate) group_limit: Option<usize>,
 }
 
@@ -146,13 +146,13 @@ impl<Db: InboxDatabase> Task<Db> {
 
 impl<Db: InboxDatabase> Job<Db> {
     /// Moves on to the next task that is due. After the last it returns `false` and starts over.
-    pub(crate) fn find_due_task(&mut self) -> bool {
+    pub(crate) fn advance_to_due_task(&mut self) -> bool {
         let due = (self.current..self.tasks.len()).find(|task| self.tasks[*task].is_due());
         self.current = due.unwrap_or(0);
         due.is_some()
     }
 
-    /// The task that [`find_due_task`](Self::find_due_task) found.
+    /// The task that [`advance_to_due_task`](Self::advance_to_due_task) found.
     pub(crate) fn task(&self) -> &Task<Db> {
         &self.tasks[self.current]
     }
@@ -184,6 +184,11 @@ impl<Db: InboxDatabase> Job<Db> {
         for task in &mut self.tasks {
             task.status = Status::Open;
         }
+    }
+
+    /// Whether it has one consumer and no past.
+    pub(crate) const fn is_fresh(&self) -> bool {
+        self.group_limit.is_none()
     }
 
     pub(crate) fn id(&self, from: IdFrom) -> Result<MessageId, IdProblem> {

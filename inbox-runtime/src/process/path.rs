@@ -65,7 +65,12 @@ async fn process<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, mut group: Grou
     let outcome = outcome.unwrap_or_else(|_| {
         tracing::error!("the delivery path panicked; the messages are tried again");
         worker.put_back_next();
-        Err(Retry::Infrastructure(Some(backoff::misconfigured(1))))
+        let tries = group.members[0]
+            .job
+            .task()
+            .uncounted_tries
+            .saturating_add(1);
+        Err(Retry::Infrastructure(Some(backoff::misconfigured(tries))))
     });
     group.finish(worker.cx, outcome)
 }

@@ -2,12 +2,16 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{InboxDatabase, Layout, Lease, Settle, SettleError, SettleToken, Verdict};
 use sqlx::Pool;
 
-use crate::connection::ClosedUnlessDone;
+use crate::connection::{ClosedUnlessDone, limited};
+
+/// Shorter than a worker waits for a settle, so that what fails is noted before the future is dropped.
+const WRITE_LIMIT: Duration = Duration::from_secs(8);
 
 pub(super) struct Leases<Db: InboxDatabase> {
     pool: Pool<Db>,
@@ -83,7 +87,9 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
                 Some((self.lock().open.remove(&token.number())?, *verdict))
             })
             .collect();
-        let written = self.write(&leases).await.map_err(Arc::new);
+        let written = limited(WRITE_LIMIT, "ending a lease", self.write(&leases))
+            .await
+            .map_err(Arc::new);
         if written.is_err() {
             self.lock().unwritten.extend(leases);
         }

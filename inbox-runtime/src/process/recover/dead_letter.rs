@@ -167,7 +167,10 @@ async fn no_handler<Db: InboxDatabase>(
     };
     match try_claim(worker, key, &job.envelope).await? {
         Some((session, _)) => store_under_claim(worker, session, job, key, letter).await,
-        None => Ok(Finished::Duplicate),
+        None => {
+            worker.unacked.note_unflushed();
+            Ok(Finished::Duplicate)
+        }
     }
 }
 

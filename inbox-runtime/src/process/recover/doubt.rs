@@ -24,7 +24,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     let unknown = Retry::UnknownCommit;
     let mut session = worker.try_session().await.or(Err(unknown))?;
     let member = group.claimed().next().ok_or(unknown)?;
-    let mark = member.won.as_ref().and_then(|won| won.mark.as_deref());
+    let mark = member.won().and_then(|won| won.mark.as_deref());
     // The server may hold a lost transaction for long. This waits for it no longer than a claim would.
     let limit = STATEMENT_LIMIT.min(worker.cx.settings.claim_timeout);
     let reading = session.find_claim(member.key(&group.handler), mark);
@@ -45,17 +45,16 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
 /// pass for a duplicate, with half of its work done or none.
 pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<Db>) {
     for member in &mut group.members {
-        member.job.task_mut().in_doubt = member.won.as_mut().and_then(|won| won.mark.take());
+        member.job.task_mut().in_doubt = member.won().and_then(|won| won.mark.clone());
     }
 }
 
-/// Resolves the doubt. What a handler committed becomes a dead letter; `None`: nothing was committed.
-pub(super) async fn handler_committed<Db: InboxDatabase>(
+/// Looks for the claims in doubt. The doubt remains only if they are `Ours`: a handler has committed them.
+pub(super) async fn resolve<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
     mut session: Session<Db>,
-    failure: &FailureText,
-) -> Result<Option<Finished>, Retry> {
+) -> Result<FoundClaim, Retry> {
     let handler = &*group.handler;
     let witness = group.members.iter().find_map(|member| {
         let mark = member.job.task().in_doubt.as_deref()?;
@@ -70,14 +69,17 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
         for member in &mut group.members {
             member.job.task_mut().in_doubt = None;
         }
-        // A copy was processed meanwhile: the next claim says "duplicate".
-        let is_duplicate = found == FoundClaim::Foreign && group.is_single();
-        return if is_duplicate {
-            Err(Retry::ALONE)
-        } else {
-            Ok(None)
-        };
     }
+    Ok(found)
+}
+
+/// Every message whose claim a handler has committed becomes a dead letter; the others come again.
+pub(super) async fn report_committed<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    failure: &FailureText,
+) -> Finished {
+    let handler = &*group.handler;
     for member in &mut group.members {
         if member.job.task().in_doubt.is_none() {
             member.leave(Retry::ALONE);
@@ -88,5 +90,5 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
             Err(retry) => member.leave(retry),
         }
     }
-    Ok(Some(Finished::DeadLetter))
+    Finished::DeadLetter
 }

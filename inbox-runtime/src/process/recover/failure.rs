@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_core::{DeadLetterReason, ErrorClass, FailureText, HandlerError, InboxDatabase};
+use inbox_core::{
+    DeadLetterReason, ErrorClass, FailureText, FoundClaim, HandlerError, InboxDatabase,
+};
 
 use super::park::wait;
 use super::{dead_letter, doubt};
@@ -22,20 +24,21 @@ pub(super) async fn failed<Db: InboxDatabase>(
 ) -> Outcome {
     tracing::debug!(failure = failure.text.as_str(), "rolled back");
     doubt::raise(group);
-    let session = if group.is_single() {
+    let session = match worker.try_session().await {
+        Err(_) if !group.is_single() => worker.session().await?,
         // One try tells an outage, which counts nothing, from a connection that this message has broken.
-        worker.try_session().await?
-    } else {
-        worker.session().await?
+        session => session?,
     };
-    if let Some(finished) = doubt::handler_committed(worker, group, session, &failure.text).await? {
-        return Ok(finished);
+    match doubt::resolve(worker, group, session).await? {
+        FoundClaim::Ours => Ok(doubt::report_committed(worker, group, &failure.text).await),
+        _ if !group.is_single() => Err(split(group, failure)),
+        // A copy was processed meanwhile: the next claim says "duplicate".
+        FoundClaim::Foreign => Err(Retry::ALONE),
+        _ => {
+            let (handler, member) = group.first();
+            judge(worker, handler, member, failure).await
+        }
     }
-    if !group.is_single() {
-        return Err(split(group, failure));
-    }
-    let (handler, member) = group.first();
-    judge(worker, handler, member, failure).await
 }
 
 /// Among several nobody knows who is to blame: they come again, a batch in halves and others one by one.

@@ -8,10 +8,10 @@ mod reclaim;
 
 use std::time::Instant;
 
-use inbox_core::{FailureText, InboxDatabase};
+use inbox_core::{FailureText, FoundClaim, InboxDatabase};
 
 pub(super) use self::dead_letter::refuse;
-use crate::model::Outcome;
+use crate::model::{Outcome, Retry};
 use crate::process::worker::{Abort, Barred, Group, Worker};
 
 /// The outcome of a group that a step has aborted.
@@ -53,9 +53,12 @@ pub(super) async fn resume<Db: InboxDatabase>(
         let resolving = async {
             let failure = FailureText::new("It was an earlier run, which did not succeed.");
             let session = worker.session().await?;
-            doubt::handler_committed(worker, group, session, &failure).await
+            match doubt::resolve(worker, group, session).await? {
+                FoundClaim::Ours => Ok(doubt::report_committed(worker, group, &failure).await),
+                _ => Err(Retry::ALONE),
+            }
         };
-        return Box::pin(resolving).await.transpose();
+        return Some(Box::pin(resolving).await);
     }
     let delay = task
         .park_until

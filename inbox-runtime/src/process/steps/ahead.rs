@@ -7,17 +7,14 @@ use inbox_core::{Claim, Claims, InboxDatabase, Session};
 use smallvec::SmallVec;
 
 use super::identify::{Work, gather, lingers_until};
-use crate::process::worker::{Answers, Group, Worker};
+use crate::process::worker::{Answers, Group, Member, State, Worker};
 
 /// Gives the worker its next group, if one is complete and may be claimed as `current` ends.
 pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current: &Group<Db>) {
     let cx = worker.cx;
     // What needs the session again, or returns to the queue, must not be overtaken.
-    let ends_here = current.is_fresh()
-        && current
-            .members
-            .iter()
-            .all(|member| member.own_outcome.is_none());
+    let has_left = |member: &Member<Db>| matches!(member.state, State::Left(_));
+    let ends_here = current.is_fresh && !current.members.iter().any(has_left);
     // Others wait for a pooler's session, and for the lock of a database with one writer.
     let may_keep_session = !cx.settings.behind_pooler && Db::MAX_CONCURRENCY != Some(1);
     if !ends_here || !may_keep_session || cx.stop.is_cancelled() {
@@ -28,7 +25,7 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
     };
     let job = cx.queue.try_take(worker.number);
     match job.and_then(|job| gather(cx, worker.number, job)) {
-        Some(Work::Group(mut next)) if next.is_fresh() && lingers_until(&next).is_none() => {
+        Some(Work::Group(mut next)) if next.is_fresh && lingers_until(&next).is_none() => {
             next.permit = Some(permit);
             worker.next = Some(next);
         }

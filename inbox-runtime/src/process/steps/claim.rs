@@ -106,7 +106,7 @@ fn barred<Db: InboxDatabase>(group: &mut Group<Db>) -> Option<Barred> {
 fn single_out_known<Db: InboxDatabase>(group: &mut Group<Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {
-        if let Some(won) = &member.won
+        if let Some(won) = member.won()
             && (won.kept.is_some() || won.counted != Counted::default())
         {
             member.leave(Retry::ALONE);

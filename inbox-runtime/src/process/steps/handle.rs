@@ -48,6 +48,7 @@ pub(crate) async fn handle<Db: InboxDatabase>(
     }
     let spec = &group.handler.spec;
     Err(match handled {
+        // Each was rolled back to its savepoint and has left; only duplicates remain.
         Ok(()) => Retry::Requeue.into(),
         Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
         Err(Unhandled::Undecodable(text)) => Abort::Failed(Failure::of_handler(text.as_str())),
@@ -55,7 +56,7 @@ pub(crate) async fn handle<Db: InboxDatabase>(
             let claimed = group
                 .members
                 .iter_mut()
-                .filter(|member| member.won.is_some());
+                .filter(|member| member.won().is_some());
             for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
                 member.leave(Retry::ALONE);
             }
@@ -109,7 +110,7 @@ async fn call_with_each<Db: InboxDatabase>(
     let (handler, is_single) = (&*group.handler, group.is_single());
     let has_savepoints = !is_single && handler.sharing.wants_savepoints();
     for member in &mut group.members {
-        if member.won.is_none() {
+        if member.won().is_none() {
             continue;
         }
         if has_savepoints {

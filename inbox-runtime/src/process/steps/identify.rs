@@ -6,8 +6,8 @@ use std::time::Instant;
 use inbox_core::{InboxDatabase, MessageId};
 use smallvec::SmallVec;
 
-use crate::model::{Context, Job, Registered};
-use crate::process::worker::{Group, Member, Refusal, Worker};
+use crate::model::{Context, Job, Registered, Task};
+use crate::process::worker::{Group, Member, Refusal, State, Worker};
 use crate::wait::Taken;
 
 /// What a worker does next.
@@ -44,7 +44,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     if job.is_void() {
         return None;
     }
-    if !job.find_due_task() {
+    if !job.advance_to_due_task() {
         return Some(Work::NothingDue(job));
     }
     let handler = match job.task().handler.clone() {
@@ -56,17 +56,14 @@ pub(super) fn gather<Db: InboxDatabase>(
         Err(problem) => return Some(Work::Refused(job, Refusal::NoId(problem))),
     };
     let mut group = Group {
+        is_fresh: job.is_fresh(),
         limit: limit(cx, &handler, &job),
         members: SmallVec::from_buf([enter(cx, &handler, id, job)?]),
         handler,
         permit: None,
         begun: Instant::now(),
     };
-    while group.members.len() < group.limit
-        && let Some(job) = cx.queue.try_take(worker)
-    {
-        offer(cx, &mut group, job);
-    }
+    fill(cx, worker, &mut group);
     Some(Work::Group(group))
 }
 
@@ -80,16 +77,26 @@ fn limit<Db: InboxDatabase>(cx: &Context<Db>, handler: &Registered<Db>, job: &Jo
     })
 }
 
+fn fill<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut Group<Db>) {
+    while group.members.len() < group.limit
+        && let Some(job) = cx.queue.try_take(worker)
+    {
+        offer(cx, group, job);
+    }
+}
+
 /// Adds a job to the group. One that does not fit closes the group and stays in the queue, for whoever is idle.
 fn offer<Db: InboxDatabase>(cx: &Context<Db>, group: &mut Group<Db>, job: Taken<Job<Db>>) {
     let (handler, first) = (&group.handler, &group.members[0].job);
-    // Jobs that may share a transaction have exactly one task.
-    let fits = job.group_limit == first.group_limit
-        && matches!(&job.task().handler, Ok(own) if Arc::ptr_eq(own, handler))
+    let limit = job.group_limit.unwrap_or(usize::MAX).min(group.limit);
+    let fits = group.members.len() < limit
+        && matches!(&*job.tasks, [Task { handler: Ok(own), .. }] if Arc::ptr_eq(own, handler))
         && (job.ordering_key.is_some() == first.ordering_key.is_some()
             || handler.spec.batch.is_some())
         && !job.is_void();
     if fits && let Ok(id) = job.id(handler.spec.id) {
+        group.limit = limit;
+        group.is_fresh &= job.is_fresh();
         group.members.extend(enter(cx, handler, id, job));
     } else {
         group.limit = group.members.len();
@@ -109,8 +116,7 @@ fn enter<Db: InboxDatabase>(
     Some(Member {
         job,
         id,
-        won: None,
-        own_outcome: None,
+        state: State::Unclaimed,
         _in_flight: guard,
     })
 }
@@ -121,7 +127,8 @@ async fn linger<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut 
         let taking = tokio::time::timeout_at(until.into(), cx.queue.take(worker));
         match cx.unless_stopped(taking).await {
             Some(Ok(job)) => offer(cx, group, job),
-            _ => break,
+            // What came under this worker's ordering keys may have woken another.
+            _ => return fill(cx, worker, group),
         }
     }
 }
@@ -129,6 +136,6 @@ async fn linger<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut 
 /// Until when a batch that is not full waits for more.
 pub(super) fn lingers_until<Db: InboxDatabase>(group: &Group<Db>) -> Option<Instant> {
     let linger = group.handler.spec.batch?.linger;
-    let waits = !linger.is_zero() && group.is_fresh() && group.members.len() < group.limit;
+    let waits = !linger.is_zero() && group.is_fresh && group.members.len() < group.limit;
     waits.then(|| group.members[0].job.receipt.at + linger)
 }

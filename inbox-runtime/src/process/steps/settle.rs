@@ -36,13 +36,13 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     }
     // Brokers come last, so that nothing in the queue waits for them.
     for (job, delay) in handed_back {
-        hand_back(job, delay).await;
+        hand_back(vec![job], delay).await;
     }
     worker.unacked.ack_if_durable().await;
 }
 
 fn next<Db: InboxDatabase>(job: &mut Job<Db>, longest_in_memory: Duration) -> Next {
-    if job.find_due_task() {
+    if job.advance_to_due_task() {
         return Next::Requeue;
     }
     let waiting = job.tasks.iter().filter_map(|task| match task.status {

@@ -28,7 +28,7 @@ pub(crate) async fn skip<Db: InboxDatabase>(
     pass_on(worker, session, answers);
     // The original may not be durable yet. A job that is not fresh may go on to another session, so it cannot wait.
     worker.unacked.note_unflushed();
-    if !group.is_fresh() && !worker.flush().await {
+    if !group.is_fresh && !worker.flush().await {
         return Err(Retry::Infrastructure(None).into());
     }
     compare(worker.cx, group, existing)?;
@@ -50,7 +50,7 @@ pub(super) async fn compare_duplicates<Db: InboxDatabase>(
 }
 
 fn duplicates<Db: InboxDatabase>(group: &Group<Db>) -> Vec<ClaimKey<'_>> {
-    let duplicates = group.members.iter().filter(|member| member.won.is_none());
+    let duplicates = group.members.iter().filter(|member| member.is_duplicate());
     duplicates
         .map(|member| member.key(&group.handler))
         .collect()
@@ -67,7 +67,7 @@ fn compare<Db: InboxDatabase>(
     for member in group
         .members
         .iter_mut()
-        .filter(|member| member.won.is_none())
+        .filter(|member| member.is_duplicate())
     {
         let key = member.key(&group.handler);
         let Some(Existing::Claim { payload_hash }) = existing.next() else {

@@ -68,8 +68,8 @@ pub(crate) async fn end<Db: InboxDatabase>(
     outcome: Outcome,
 ) {
     let (handler, member) = group.first();
+    let outcome = member.outcome(outcome);
     let task = member.job.task_mut();
-    let outcome = member.own_outcome.unwrap_or(outcome);
     let is_duplicate = outcome == Ok(Finished::Duplicate);
     // The commit has removed the counts; a dead letter keeps them.
     if matches!(outcome, Ok(Finished::Processed | Finished::DeadLetter)) {

@@ -27,6 +27,8 @@ pub(crate) struct Group<Db: InboxDatabase> {
     pub(crate) members: SmallVec<[Member<Db>; 1]>,
     /// How many there may be.
     pub(crate) limit: usize,
+    /// Whether all its jobs are.
+    pub(crate) is_fresh: bool,
     pub(crate) permit: Option<Permit>,
     /// When the worker turned to it.
     pub(crate) begun: Instant,
@@ -35,11 +37,17 @@ pub(crate) struct Group<Db: InboxDatabase> {
 pub(crate) struct Member<Db: InboxDatabase> {
     pub(crate) job: Taken<Job<Db>>,
     pub(crate) id: MessageId,
-    /// Its claim in the transaction; a duplicate has none.
-    pub(crate) won: Option<Won>,
-    /// Set when it leaves the group and no longer shares its outcome.
-    pub(crate) own_outcome: Option<Outcome>,
+    pub(crate) state: State,
     pub(crate) _in_flight: InFlightGuard<Identity, Job<Db>>,
+}
+
+pub(crate) enum State {
+    Unclaimed,
+    /// Its claim is in the transaction.
+    Won(Won),
+    Duplicate,
+    /// It has no part in the transaction any more, nor in the group's outcome.
+    Left(Retry),
 }
 
 /// What the database said with a claim that was won.
@@ -59,28 +67,46 @@ impl<Db: InboxDatabase> Member<Db> {
     }
 
     pub(crate) fn note_claim(&mut self, answer: Claimed) {
-        self.won = match answer {
+        self.state = match answer {
             Claimed::Won {
                 counted,
                 kept,
                 mark,
-            } => Some(Won {
+            } => State::Won(Won {
                 counted,
                 kept,
                 mark,
             }),
-            _ => None,
+            _ => State::Duplicate,
         };
     }
 
-    /// Leaves the group, whose transaction has no claim of it any more.
     pub(crate) fn leave(&mut self, retry: Retry) {
-        self.won = None;
-        self.own_outcome = Some(Err(retry));
+        self.state = State::Left(retry);
+    }
+
+    pub(crate) const fn won(&self) -> Option<&Won> {
+        match &self.state {
+            State::Won(won) => Some(won),
+            _ => None,
+        }
+    }
+
+    pub(crate) const fn is_duplicate(&self) -> bool {
+        matches!(self.state, State::Duplicate)
+    }
+
+    /// What the outcome of the group means for this member.
+    pub(crate) const fn outcome(&self, of_group: Outcome) -> Outcome {
+        match (&self.state, of_group) {
+            (State::Left(retry), _) => Err(*retry),
+            (State::Duplicate, Ok(Finished::Processed)) => Ok(Finished::Duplicate),
+            _ => of_group,
+        }
     }
 
     pub(crate) fn counted(&self) -> Counted {
-        self.won.as_ref().map(|won| won.counted).unwrap_or_default()
+        self.won().map(|won| won.counted).unwrap_or_default()
     }
 
     /// Failures and crashes before this attempt.
@@ -91,7 +117,7 @@ impl<Db: InboxDatabase> Member<Db> {
 
     /// The dead letter or the parked copy that stands in its way.
     pub(crate) fn stored_copy(&self) -> Option<Barred> {
-        match self.won.as_ref()?.kept? {
+        match self.won()?.kept? {
             Kept::Dead => Some(Barred::DeadLetter),
             // The parked row is this very delivery.
             _ if self.job.receipt.stored_for().is_some() => None,
@@ -120,14 +146,9 @@ impl<Db: InboxDatabase> Group<Db> {
         (&self.handler, &mut self.members[0])
     }
 
-    /// Whether its jobs have one consumer and no past. Such jobs are never in a group with others.
-    pub(crate) fn is_fresh(&self) -> bool {
-        self.members[0].job.group_limit.is_none()
-    }
-
     /// The members whose claims are in the transaction.
     pub(crate) fn claimed(&self) -> impl Iterator<Item = &Member<Db>> {
-        self.members.iter().filter(|member| member.won.is_some())
+        self.members.iter().filter(|member| member.won().is_some())
     }
 
     pub(crate) fn has_no_claim(&self) -> bool {
@@ -174,16 +195,12 @@ impl<Db: InboxDatabase> Group<Db> {
 
     /// Records the group's outcome in its jobs. They are no longer in flight.
     pub(crate) fn finish(self, cx: &Context<Db>, outcome: Outcome) -> Jobs<Db> {
-        if self.is_fresh() && outcome.is_ok() {
+        if self.is_fresh && outcome.is_ok() {
             let took = self.begun.elapsed();
             self.handler.sharing.note_success(self.members.len(), took);
         }
         let finish = |mut member: Member<Db>| {
-            let outcome = match (member.own_outcome, outcome) {
-                (Some(own), _) => own,
-                (None, Ok(Finished::Processed)) if member.won.is_none() => Ok(Finished::Duplicate),
-                (None, shared) => shared,
-            };
+            let outcome = member.outcome(outcome);
             record(cx, &mut member.job, Some(&member.id), outcome);
             member.job
         };

@@ -8,7 +8,7 @@ mod unacked;
 mod verdicts;
 
 pub(super) use abort::{Abort, Barred, Failure, FailureKind, Refusal};
-pub(super) use group::{Answers, Group, Jobs, Member};
+pub(super) use group::{Answers, Group, Jobs, Member, State};
 pub(super) use report::{infrastructure, record, report_collision, statement};
 pub(super) use state::Worker;
 pub(crate) use verdicts::hand_back;
