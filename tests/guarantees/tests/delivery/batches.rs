@@ -262,6 +262,26 @@ on_each_database! {
         ledger.running.stop().await;
     }
 
+    #[inbox_handler(consumer = "ledger", batch(max = 32), order_by = "key")]
+    async fn post_in_order(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(calls): State<Calls>) -> Result<(), HandlerError> {
+        post(orders, tx, State(calls)).await
+    }
+
+    #[tokio::test]
+    async fn the_halves_of_a_failed_batch_keep_the_order_of_each_key() {
+        const KEYS: usize = 3;
+        let messages = many().enumerate().map(|(number, message)| message.key((number % KEYS).to_string()));
+        let ledger = Ledger::<Db>::with(post_in_order::handler(), Calls::with("m-10", Does::Reject), messages, |b| b).await;
+        all_acked(&ledger.broker).await;
+        ledger.harmed_nobody_but(&[10]).await;
+        let booked = Db::texts(&ledger.sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+        let numbers = booked.iter().map(|id| id[2..].parse::<usize>().unwrap());
+        for key in 0..KEYS {
+            assert!(numbers.clone().filter(|number| number % KEYS == key).is_sorted(), "{booked:?}");
+        }
+        ledger.running.stop().await;
+    }
+
     async fn is_found(does: Does, reason: &str) {
         let ledger = Ledger::<Db>::with(post::handler(), Calls::with("m-40", does), many(), |b| b).await;
         all_acked(&ledger.broker).await;

@@ -588,6 +588,27 @@ mod on_postgres {
         }
     }
 
+    /// Without dead letters the redeliveries would pass for duplicates, although m-2 and m-3 never ran.
+    #[tokio::test]
+    async fn what_a_handler_commits_for_all_during_a_shutdown_is_reported() {
+        let steps = [run("COMMIT"), Step::Sleep(Duration::from_secs(5))];
+        let script = Script::default().always("m-1", steps);
+        let sandbox = Postgres::fresh(4).await;
+        let Crowd { sandbox, stage, .. } = Crowd::on(
+            sandbox,
+            charge::handler(),
+            script,
+            InboxBuilder::share_at_once,
+        )
+        .await;
+        for number in 1..=3 {
+            stage.publish(&id(number));
+        }
+        eventually("the COMMIT", || async { sandbox.claims("m-3").await == 1 }).await;
+        stage.stop().await;
+        assert_eq!(sandbox.dead_letters().await, ["handler_committed"; 3]);
+    }
+
     /// The connection is closed at once, the transaction goes on until the server notices.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_handler_commits_after_its_time_is_told_and_nobody_is_lost() {

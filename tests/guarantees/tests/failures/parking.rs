@@ -54,7 +54,8 @@ where
         .concurrency(workers::<H::Db>(2))
         .prefetch(8)
         .longest_delay_in_memory(Duration::from_millis(1))
-        .poll_interval(Duration::from_millis(50))
+        // The shortest that is allowed, and shorter than the pause between two polls otherwise is.
+        .poll_interval(Duration::from_millis(10))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(200)));
     Running::start(configure(builder).build().await.expect("the inbox"))
 }
