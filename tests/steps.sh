@@ -159,12 +159,10 @@ test_count() { # the sum of cargo's own result lines
         END { printf "%d passed, %d failed, %d skipped\n", passed, failed, ignored }'
 }
 
-# in_parallel N COMMAND < LINES: COMMAND with the words of each line, N at a time; all of them, whatever fails
-in_parallel() {
-    local words pid pids=() status=0
-    while read -ra words; do
-        while [ "$(jobs -pr | wc -l)" -ge "$1" ]; do sleep 0.5; done
-        "$2" "${words[@]}" </dev/null &
+beside() { # beside 'COMMAND ARGS'...: at the same time; fails when one has failed
+    local command pid pids=() status=0
+    for command in "$@"; do
+        $command &
         pids+=($!)
     done
     for pid in "${pids[@]}"; do
