@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use inbox_runtime::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Patience;
 use tokio::task::block_in_place;
@@ -42,10 +43,20 @@ pub fn wait_for(flag: &AtomicBool) {
 ///
 /// # Panics
 ///
-/// When that takes more than a minute.
+/// When nothing is acked for a minute.
 pub async fn all_acked(broker: &MemoryBroker) {
-    Patience::new(LIMIT)
+    let mut acks = 0;
+    while Patience::new(LIMIT)
         .wait_for(broker.until_idle())
         .await
-        .expect("the broker did not become idle");
+        .is_none()
+    {
+        let settled = broker.settled();
+        let now = settled
+            .iter()
+            .filter(|one| one.verdict == Verdict::Ack)
+            .count();
+        assert!(now > acks, "the broker did not become idle");
+        acks = now;
+    }
 }

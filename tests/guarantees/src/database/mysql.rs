@@ -80,9 +80,9 @@ impl TestDatabase for MySql {
 
     async fn number(pool: &Pool<Self>, sql: &str) -> i64 {
         let sql = format!("SELECT CAST(COALESCE(({sql}), 0) AS SIGNED)");
-        sqlx::query_scalar(AssertSqlSafe(sql.as_str()))
-            .fetch_one(pool)
+        pool.fetch_one(sqlx::raw_sql(AssertSqlSafe(sql.as_str())))
             .await
+            .and_then(|row| row.try_get(0))
             .unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 

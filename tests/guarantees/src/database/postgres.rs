@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
 
 use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
 use crate::environment::{environment, unique};
@@ -105,9 +105,9 @@ impl TestDatabase for Postgres {
 
     async fn number(pool: &Pool<Self>, sql: &str) -> i64 {
         let sql = format!("SELECT COALESCE(({sql}), 0)::bigint");
-        sqlx::query_scalar(AssertSqlSafe(sql.as_str()))
-            .fetch_one(pool)
+        pool.fetch_one(sqlx::raw_sql(AssertSqlSafe(sql.as_str())))
             .await
+            .and_then(|row| row.try_get(0))
             .unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 

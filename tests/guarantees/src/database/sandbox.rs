@@ -166,6 +166,32 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
+    /// The ledger and the claims have each of `ids` once, and no other.
+    ///
+    /// # Panics
+    ///
+    /// When it is not so.
+    pub async fn assert_stored_exactly(&self, ids: impl IntoIterator<Item = String>) {
+        let mut ids = Vec::from_iter(ids);
+        ids.sort();
+        for sql in [
+            "SELECT msg_id FROM ledger",
+            "SELECT message_id FROM inbox_processed_messages",
+        ] {
+            let mut stored = Db::texts(&self.pool, sql).await;
+            stored.sort();
+            assert_eq!(stored, ids, "{sql}");
+        }
+        self.assert_balanced().await;
+    }
+
+    async fn assert_balanced(&self) {
+        let difference = "SELECT balance - (SELECT COALESCE(sum(amount), 0) FROM ledger WHERE account = 'acc-1') \
+                          FROM accounts WHERE id = 'acc-1'";
+        let difference = Db::number(&self.pool, difference).await;
+        assert_eq!(difference, 0, "balance and ledger disagree");
+    }
+
     /// "The effect is stored once": one ledger row, one claim, and the balance moved by it once.
     ///
     /// # Panics
@@ -174,16 +200,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
     pub async fn assert_stored_once(&self, id: &str) {
         assert_eq!(self.ledger_rows(id).await, 1, "ledger rows of {id}");
         assert_eq!(self.claims(id).await, 1, "claims of {id}");
-        let sum = Db::number(
-            &self.pool,
-            "SELECT sum(amount) FROM ledger WHERE account = 'acc-1'",
-        )
-        .await;
-        assert_eq!(
-            self.balance("acc-1").await,
-            sum,
-            "balance and ledger disagree"
-        );
+        self.assert_balanced().await;
     }
 }
 

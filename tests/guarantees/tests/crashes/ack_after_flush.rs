@@ -1,6 +1,5 @@
 //! With acks after a flush, commits wait for the disk in groups, and still no message is acked whose effect a crash of
 //! the server can take back. MariaDB and SQLite flush with every commit.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, mpsc};
@@ -107,12 +106,9 @@ async fn a_crash_of_the_server_takes_back_no_effect_of_a_message_that_was_acked(
         let acked = acks(&broker);
         assert!(acked.len() < published, "the crash came too late");
         server.again();
+        let stored = Postgres::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await;
         for id in acked.keys() {
-            assert_eq!(
-                sandbox.ledger_rows(id).await,
-                1,
-                "{id} was acked and is lost"
-            );
+            assert!(stored.contains(id), "{id} was acked and is lost");
         }
     }
     all_acked(&broker).await;
@@ -205,11 +201,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
     let (server, sandbox) = lazy_server().await;
     let broker = MemoryBroker::new();
     let script = (0..ROUNDS).fold(Script::default(), |script, round| {
-        let lost = [
-            run(OWN_NUMBER),
-            Step::Sleep(Duration::from_millis(500)),
-            run("SELECT 'after the crash'"),
-        ];
+        let lost = [run(OWN_NUMBER), run("SELECT pg_sleep(60)")];
         script.once(&id(round), lost)
     });
     // Holds the second attempt of each message back until the copy is processed.

@@ -1,8 +1,6 @@
 //! Processes that are killed again and again while they have many messages in their hands, several of them in one
 //! transaction where the way of dispatch has that: each message has its effect once.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::time::Duration;
 
 use futures_util::future::join_all;

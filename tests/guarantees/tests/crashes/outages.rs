@@ -1,8 +1,6 @@
 //! While the database is away nothing is acked, nothing is counted, and afterwards everything is processed once
 //! (case C19).
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -19,7 +17,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::{MemoryBroker, QueueKind};
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Attempt, Handler, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{Attempt, Handler, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
 
@@ -28,11 +26,15 @@ const MESSAGES: usize = 10;
 /// When each message was committed first.
 type Commits = Arc<Mutex<HashMap<String, Instant>>>;
 
+/// No handler returns while a test holds its write lock.
+type Brake = Arc<tokio::sync::RwLock<()>>;
+
 /// An inbox whose settles and commits are recorded.
 async fn inbox<H: Handler>(
     database: &OwnDatabase<H::Db>,
     source: impl Source,
     handler: H,
+    brake: Brake,
 ) -> (Inbox<H::Db>, Record, Commits)
 where
     H::Db: TestDatabase,
@@ -42,6 +44,7 @@ where
     let inbox = Inbox::builder(database.pool(5))
         .source("orders", source)
         .serve(handler)
+        .state(brake)
         .concurrency(workers::<H::Db>(2))
         .prefetch(MESSAGES)
         // Shorter than the outage: SQLite's lock is not only waited for.
@@ -117,6 +120,7 @@ on_each_database! {
         tx: &mut Tx<Db>,
         id: MessageId,
         Attempt(attempt): Attempt,
+        State(brake): State<Brake>,
     ) -> Result<(), HandlerError> {
         // A count that the success forgets again would have been one all the same.
         if attempt != 1 {
@@ -125,6 +129,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         // Some are in work whenever the outage comes.
         tokio::time::sleep(Duration::from_millis(100)).await;
+        drop(brake.read().await);
         Ok(())
     }
 
@@ -132,8 +137,8 @@ on_each_database! {
     async fn while_the_database_refuses_connections_nothing_is_acked_or_counted() {
         let database = OwnDatabase::<Db>::start(3).await;
         let (memory, queue) = (MemoryBroker::new(), TestQueue::new(QueueKind::Quorum).await);
-        let one = inbox(&database, memory.queue("orders"), charge::handler()).await;
-        let other = inbox(&database, queue.source(), charge::handler()).await;
+        let one = inbox(&database, memory.queue("orders"), charge::handler(), Brake::default()).await;
+        let other = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
         database.stop().await;
         for n in 0..MESSAGES {
             memory.publish("orders", order(&format!("n-{n}")));
@@ -173,7 +178,7 @@ on_each_database! {
     async fn a_database_that_hangs_gets_no_ack_and_the_work_goes_on_after_it() {
         let database = OwnDatabase::<Db>::start(3).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let (inbox, record, commits) = inbox(&database, queue.source(), charge::handler()).await;
+        let (inbox, record, commits) = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
         publish(&queue, 0).await;
         let running = Running::start(inbox);
         eventually("some are acked", || async { record.acks().len() >= 2 }).await;
@@ -247,7 +252,8 @@ where
 {
     let database = OwnDatabase::<H::Db>::start(3).await;
     let queue = TestQueue::new(QueueKind::Quorum).await;
-    let (inbox, record, commits) = inbox(&database, queue.source(), handler).await;
+    let brake = Brake::default();
+    let (inbox, record, commits) = inbox(&database, queue.source(), handler, brake.clone()).await;
     publish(&queue, 0).await;
     if !under_commits {
         publish(&queue, 1).await;
@@ -264,6 +270,8 @@ where
         database.crash();
         drop(stalling);
     } else {
+        // Killing a server can take longer than all the work.
+        let _braking = brake.write().await;
         database.crash();
     }
     no_ack_during_the_outage(&[&record]).await;

@@ -1,6 +1,5 @@
 //! After an outage of the database or of the broker the work goes on by itself, and meanwhile everybody can see why it does
 //! not (case C51).
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::{Duration, Instant};
 

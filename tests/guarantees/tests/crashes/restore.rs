@@ -1,5 +1,4 @@
 //! Claim and effect live in one database, so they are lost and restored together.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,5 +1,4 @@
 //! A shutdown, orderly or not, leaves nothing half done.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::future::pending;
 use std::sync::Arc;

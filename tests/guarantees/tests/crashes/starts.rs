@@ -1,5 +1,4 @@
 //! A message that ends its process is counted and given up; what was in work beside it is not (corner K15).
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
 

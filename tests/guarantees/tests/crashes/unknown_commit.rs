@@ -2,8 +2,6 @@
 //! is counted: a claim on the primary says that it was committed, no claim says nothing, and then the redelivery's claim
 //! finds out (corners K6 and K7). SQLite answers within the process.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

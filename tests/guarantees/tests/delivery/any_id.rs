@@ -1,5 +1,4 @@
 //! An id is data and nothing else, whatever stands in it: it is stored as it is, and it is that message's alone.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
 use std::collections::BTreeSet;
 

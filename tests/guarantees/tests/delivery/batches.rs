@@ -1,5 +1,4 @@
 //! A handler of batches sees each message once, new and decoded, and a message that does not work harms no other.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};

@@ -1,6 +1,5 @@
 //! Another payload under an id that was processed is a duplicate, and, where that is asked for, kept for a person. It
 //! is never processed by itself, and what was processed stays so.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::time::Duration;

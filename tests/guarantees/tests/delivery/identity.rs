@@ -1,5 +1,4 @@
 //! What makes two deliveries the same message: the id that its producer gave it, whole, and nothing else.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Many copies of few messages at once: one is processed, and nothing waits for itself.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

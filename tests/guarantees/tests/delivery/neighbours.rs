@@ -1,6 +1,5 @@
 //! What a worker cannot begin with now is done by one that is idle, and who has to be alone keeps nobody waiting for
 //! nothing. SQLite has one worker, so nobody is idle there.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

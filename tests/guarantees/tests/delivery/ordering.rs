@@ -1,6 +1,5 @@
 //! Messages with the same order key are worked on one after another, by one worker at a time, and nobody else waits
 //! for them.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};

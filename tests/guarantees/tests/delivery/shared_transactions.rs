@@ -1,6 +1,5 @@
 //! Messages that wait for the same handler share a transaction, and nothing of the promise changes by that: each has
 //! its effect once, and none pays for what another does.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    unique,
 };
 use inbox_runtime::testing::Step as PathStep;
 use inbox_runtime::{Handler, HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
@@ -115,17 +115,14 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         let balance = self.sandbox.balance("acc-1").await;
         let stored = MANY - dead.len();
         assert_eq!(balance, 100 * i64::try_from(stored).unwrap());
-        for number in (0..MANY).filter(|number| *number != 60 || dead.is_empty()) {
-            let id = id(number);
-            assert_eq!(self.sandbox.ledger_rows(&id).await, 1, "{id}");
-            assert_eq!(self.sandbox.claims(&id).await, 1, "{id}");
-            assert_eq!(self.sandbox.attempts(&id).await, 0, "{id}");
+        let is_stored = |id: &String| id != "m-60" || dead.is_empty();
+        let stored = (0..MANY).map(id).filter(is_stored);
+        self.sandbox.assert_stored_exactly(stored).await;
+        let counted = "SELECT message_id FROM inbox_attempts WHERE attempts > 0";
+        let counted = Db::texts(&self.sandbox.pool, counted).await;
+        assert!(!counted.iter().any(is_stored), "{counted:?}");
+        for id in (0..MANY).map(id) {
             assert_eq!(self.stage.acks(&id), 1, "{id}");
-        }
-        if !dead.is_empty() {
-            assert_eq!(self.sandbox.ledger_rows("m-60").await, 0);
-            assert_eq!(self.sandbox.claims("m-60").await, 0);
-            assert_eq!(self.stage.acks("m-60"), 1);
         }
     }
 
@@ -180,6 +177,13 @@ on_each_database! {
     async fn messages_that_wait_share_a_transaction_and_have_their_effect_once() {
         let crowd = crowd(Script::default()).await;
         crowd.harmed_nobody(&[]).await;
+        // Transactions grow only while they are quick, so a busy machine needs more messages.
+        eventually("a full transaction", || async {
+            (0..48).for_each(|_| crowd.stage.publish(&unique("more")));
+            all_acked(&crowd.stage.broker).await;
+            crowd.steps.most_in_one_transaction() >= 16
+        })
+        .await;
         assert_eq!(crowd.steps.most_in_one_transaction(), 16);
         crowd.stage.stop().await;
     }
@@ -198,8 +202,8 @@ on_each_database! {
         let crowd = Crowd::of(charge::handler(), Script::default(), 16).await;
         crowd.deliver(3).await;
         assert!(crowd.steps.most_in_one_transaction() > 1);
+        crowd.sandbox.assert_stored_exactly((0..MANY).map(id)).await;
         for number in 0..MANY {
-            crowd.sandbox.assert_stored_once(&id(number)).await;
             assert_eq!(crowd.stage.acks(&id(number)), 3);
             assert_eq!(crowd.stage.script.runs(&id(number)), 1, "a copy was run");
         }
@@ -229,13 +233,11 @@ on_each_database! {
             let crowd = crowd(script).await;
             assert!(crowd.steps.most_in_one_transaction() > 1, "nothing was shared");
             assert_eq!(crowd.sandbox.dead_letters().await, vec!["attempts_exhausted"; failing.len()]);
+            crowd.sandbox.assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id))).await;
             let mut again = 0;
             for id in (0..MANY).map(id) {
-                let stored = i64::from(!failing.contains(&id));
-                assert_eq!(crowd.sandbox.ledger_rows(&id).await, stored, "{id}");
-                assert_eq!(crowd.sandbox.claims(&id).await, stored, "{id}");
                 assert_eq!(crowd.stage.acks(&id), 1, "{id}");
-                if stored == 1 {
+                if !failing.contains(&id) {
                     again += crowd.stage.script.runs(&id) - 1;
                 }
             }

@@ -1,5 +1,4 @@
 //! What cannot be processed is kept whole, once, with its reason, and never loops.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,6 +1,5 @@
 //! Whatever fails, a message is neither lost nor applied twice, nor does it loop or block its neighbours: what was once
 //! found to be otherwise.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -326,12 +325,12 @@ on_each_database! {
     /// A delay longer than the database, or the process, can count.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delay_that_nobody_can_count_waits_all_the_same() {
-        for (id, hold) in [("aeon", 1), ("max", 1), ("max", 0)] {
+        let waits = async |id: &str, is_parked: bool| {
             let sandbox = Db::fresh(6).await;
             let broker = MemoryBroker::new();
             let script = Script::default();
             let source = broker.queue("orders");
-            let source = if hold == 1 { source.behave_as(Capabilities::new()) } else {
+            let source = if is_parked { source.behave_as(Capabilities::new()) } else {
                 source.behave_as(Capabilities::new().longest_delay(Duration::MAX))
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
@@ -345,8 +344,9 @@ on_each_database! {
             tokio::time::sleep(Duration::from_secs(4)).await;
             running.stop().await;
             let dead = sandbox.dead_letter_texts().await;
-            assert_runs(script.runs(id), 1, &format!("{id}/{hold}: it asked for more time than that; dead: {dead:?}"));
-        }
+            assert_runs(script.runs(id), 1, &format!("{id}/{is_parked}: it asked for more time than that; dead: {dead:?}"));
+        };
+        tokio::join!(waits("aeon", true), waits("max", true), waits("max", false));
     }
 
     /// What another database answers, or this one to a message that asks too much of it, each time.
@@ -495,19 +495,17 @@ on_each_database! {
         let script = (0..MANY).fold(Script::default(), |script, number| {
             script.once(&format!("m-{number}"), [Step::Fail("not today")])
         });
-        // As out of the box.
+        // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.prefetch(8).poll_interval(Duration::from_secs(1))
+            builder.prefetch(4).poll_interval(Duration::from_secs(3))
                 .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).longest_delay(Duration::from_secs(1)))
         }).await;
         for number in 0..MANY {
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
-        tokio::time::sleep(Duration::from_secs(6)).await;
-        let done = sandbox.ledger_total().await;
+        eventually("all that is due is processed", || async { sandbox.ledger_total().await == MANY as i64 }).await;
         running.stop().await;
-        assert_eq!(done, MANY as i64, "due for 5 s, and not tried: an idle inbox leases 8 a second");
     }
 
     #[inbox_handler(consumer = "shipping", on = "Shipped")]

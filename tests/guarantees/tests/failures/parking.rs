@@ -1,6 +1,5 @@
 //! A message that failed and waits longer than its broker can, waits in the database: acked, not forgotten, and in nobody's
 //! way (cases C29 and C30, corners K12, K13 and K16).
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -193,11 +192,9 @@ on_each_database! {
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
-        for number in 0..20 {
-            sandbox.assert_stored_once(&format!("m-{number}")).await;
-        }
         assert_eq!(sandbox.dead_letters().await, [""; 0], "they wait for their next try");
         assert_eq!(parked(&sandbox).await, 12);
+        sandbox.assert_stored_exactly((0..20).map(|number| format!("m-{number}"))).await;
         eventually("all dead", || async { sandbox.dead_letters().await.len() == 12 }).await;
         nothing_waits(&sandbox).await;
         for number in 0..12 {

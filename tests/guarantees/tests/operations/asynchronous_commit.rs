@@ -1,5 +1,4 @@
 //! A setting under which an ack proves less is logged once at start-up.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, order};

@@ -1,6 +1,5 @@
 //! What a person can do with dead letters: look at them, replay them and discard them, also from several places at
 //! once. Nothing is replayed twice, and nothing is lost on the way.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -1,5 +1,4 @@
 //! What is remembered, for how long, and how it is forgotten.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
 
