@@ -20,6 +20,8 @@ mod broker;
 mod db;
 mod dead_letter;
 mod error;
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
+mod executor;
 mod handler;
 mod message;
 mod session;
@@ -32,10 +34,9 @@ pub use broker::{
 };
 pub use db::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect, Done,
-    ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Interruption,
-    Isolation, Kept, MigrationError, PurgeBatch, PurgePosition, Purged, Requisites, Retention,
-    Severity,
-    stored::{Lease, LeaseTerms, LeasedMessage, MessageStore, WaitingMessage},
+    ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Isolation,
+    Kept, Lease, LeaseTerms, LeasedMessage, MessageStore, MigrationError, PurgeBatch,
+    PurgePosition, Purged, Requisites, Retention, Severity, TransactionOptions, WaitingMessage,
 };
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
@@ -53,7 +54,7 @@ pub use message::{
     InvalidConsumerName, InvalidDocument, InvalidMessageId, MAX_ID_BYTES, MessageId, OrderBy,
     PayloadHash, broker_side_identifier,
 };
-pub use session::{Layout, Session, TransactionOptions};
+pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};
 pub use tx::{Savepoint, Tx};
 

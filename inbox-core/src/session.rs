@@ -1,30 +1,20 @@
+//! The runtime's side of a worker's connection.
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::db::Isolation;
-use crate::db::stored::WaitingMessage;
+use crate::db::claim::{self, NextClaimed};
+use crate::db::driver::check_depth;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, PurgeBatch, Purged, level, withdraw_claim,
+    InboxDatabase, PurgeBatch, Purged, TransactionOptions, WaitingMessage, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
-use crate::error::HandlerError;
-use crate::tx::{OnDrop, Tx, database_error};
-
-/// What a transaction must state when it begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TransactionOptions {
-    /// The isolation level.
-    pub isolation: Isolation,
-    /// How long the claim may wait for a copy that is in work elsewhere.
-    pub claim_timeout: Duration,
-    /// How long the transaction may sit idle before the server ends it: what frees the locks of a process
-    /// that the network has cut off.
-    pub idle_limit: Duration,
-}
+use crate::error::{HandlerError, chain};
+use crate::tx::{OnDrop, Tx};
 
 /// The statements of one inbox, resolved at start-up and shared by its sessions.
 pub struct Layout<Db: InboxDatabase> {
@@ -60,7 +50,7 @@ impl<Db: InboxDatabase> Layout<Db> {
         &self,
         conn: &mut Db::Connection,
         batch: &PurgeBatch<'_>,
-    ) -> Result<Purged, sqlx::Error> {
+    ) -> sqlx::Result<Purged> {
         Db::purge(conn, &self.statements, batch).await
     }
 }
@@ -75,86 +65,97 @@ impl<Db: InboxDatabase> fmt::Debug for Layout<Db> {
 ///
 /// Only the runtime holds one, a handler sees the [`Tx`] inside. Dropping a session at any point closes its
 /// connection, and the server rolls back; [`Session::release`] is the only way back to the pool.
+///
+/// # Errors
+///
+/// Every method fails with what the pool or the database answers. Drop the session then, or call
+/// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
     tx: Tx<Db>,
     layout: Arc<Layout<Db>>,
-    guard: Db::Guard,
-    /// Whether what ran on it was ended already.
+    state: Db::State,
+    /// Whether the open transaction has a savepoint for a message.
+    has_savepoint: bool,
     is_interrupted: bool,
 }
 
+/// From the pool and back to it.
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
-    ///
-    /// # Errors
-    ///
-    /// What the pool or the database answers.
-    pub async fn open(pool: &Pool<Db>, layout: Arc<Layout<Db>>) -> Result<Self, sqlx::Error> {
-        let mut tx = Tx::of_worker(pool.acquire().await?);
-        let guard = Db::prepare(tx.conn(), pool, &layout.statements).await?;
+    pub async fn open(pool: &Pool<Db>, layout: Arc<Layout<Db>>) -> sqlx::Result<Self> {
+        let mut tx = Tx::new(pool.acquire().await?, OnDrop::Close);
+        let state = Db::prepare(tx.conn(), &layout.statements, pool).await?;
         Ok(Self {
             tx,
             layout,
-            guard,
+            state,
+            has_savepoint: false,
             is_interrupted: false,
         })
     }
 
+    /// Removes what a handler left on the session, between two transactions, so that the next one begins sooner.
+    /// After an error the session must be dropped.
+    pub async fn clean_up(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::clean_up(conn, statements, state).await
+    }
+
+    /// Whether a handler changed what cannot be set back, so that the session must be dropped.
+    #[must_use]
+    pub fn is_spent(&self) -> bool {
+        Db::is_spent(&self.state)
+    }
+
     /// Resets the connection and returns it to the pool; whatever goes wrong closes it.
     pub async fn release(mut self) {
-        let (conn, statements, guard) = self.parts();
-        if Db::reset(conn, statements, guard).await.is_ok() {
+        let (conn, statements, state) = self.parts();
+        if Db::reset(conn, statements, state).await.is_ok() {
             self.tx.set_on_drop(OnDrop::Return);
         }
     }
 
-    /// Closes the connection, after what runs on it was ended on the server, where it would go on otherwise: bounded,
-    /// and needed after a statement that was interrupted. Dropping does the same in the background, which a process
-    /// that ends does not wait for.
+    /// Ends a statement that still runs on the server, and closes the connection. Dropping does the same in the
+    /// background, for which a process that exits does not wait.
     pub async fn close(mut self) {
-        if let Some(interruption) = Db::interrupt(&self.guard) {
+        if let Some(interruption) = Db::interrupt(&self.state) {
             interruption.await;
             self.is_interrupted = true;
         }
     }
 
-    /// Whether the handlers of the last transaction left the session so that it is good for nothing: drop it.
-    #[must_use]
-    pub fn is_spent(&self) -> bool {
-        Db::is_spent(&self.guard)
+    fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements, &mut Db::State) {
+        if self.tx.take_dirty() {
+            Db::mark_dirty(&mut self.state);
+        }
+        (self.tx.conn(), &self.layout.statements, &mut self.state)
     }
+}
 
-    /// Takes back, between two transactions, what a handler may have left on the session, so that the next one begins
-    /// sooner.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers; the session must not be used any more.
-    pub async fn clean_up(&mut self) -> Result<(), sqlx::Error> {
-        let (conn, statements, guard) = self.parts();
-        Db::clean_up(conn, statements, guard).await
-    }
-
+/// The transaction of handlers.
+impl<Db: InboxDatabase> Session<Db> {
     /// Begins a transaction and makes its claims as the first thing in it. Answers in their order.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers. The transaction may be open then: [`Session::roll_back`] or drop.
-    pub async fn claim(&mut self, claims: &Claims<'_>) -> Result<Vec<Claimed>, sqlx::Error> {
-        self.tx.forget_errors();
-        let (conn, statements, guard) = self.parts();
-        Db::claim(conn, statements, guard, claims).await
+    pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<Claimed>> {
+        self.forget_transaction();
+        let (conn, statements, state) = self.parts();
+        Db::claim(conn, statements, state, claims).await
     }
 
-    /// Begins a transaction for bookkeeping.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn begin(&mut self, begin: &Arc<str>) -> Result<(), sqlx::Error> {
-        self.tx.forget_errors();
-        let (conn, statements, guard) = self.parts();
-        Db::begin(conn, statements, guard, begin).await
+    /// What exists under keys that could not be claimed, in their order.
+    pub async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
+        let (conn, statements, state) = self.parts();
+        Db::existing(conn, statements, state, keys).await
+    }
+
+    /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.
+    pub async fn skip(
+        &mut self,
+        keys: &[ClaimKey<'_>],
+        next: Option<&Claims<'_>>,
+    ) -> sqlx::Result<(Vec<Existing>, NextClaimed)> {
+        let (conn, statements, state) = self.parts();
+        let (existing, claimed) = Db::skip(conn, statements, state, keys, next).await?;
+        Ok((existing, self.claim_next(next, claimed).await))
     }
 
     /// The transaction as the handler gets it.
@@ -162,235 +163,81 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self.tx
     }
 
-    /// Ends the transaction of handlers that returned `Ok`, by the fence and COMMIT. Dropping this future leaves
-    /// the outcome unknown, like losing the connection. When it is committed, `next` is begun and claimed at once,
-    /// in the same round trip where the database allows.
+    /// Begins the work on the next message of several, so that it can be rolled back alone. Fails if the previous
+    /// message left the transaction unusable.
+    pub async fn savepoint(&mut self) -> sqlx::Result<()> {
+        self.tx.forget_error();
+        check_depth::<Db>(self.tx.conn())?;
+        let has_previous = std::mem::replace(&mut self.has_savepoint, true);
+        commit::savepoint::<Db>(self.tx.conn(), has_previous).await
+    }
+
+    /// Undoes the work since the last [`savepoint`](Self::savepoint), and withdraws the claim of its message.
+    pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        check_depth::<Db>(conn)?;
+        Db::roll_back_message(conn, statements, state, key).await
+    }
+
+    /// Proves that the transaction still holds its claims, commits it, and only then claims `next`: in one round trip
+    /// where the database allows. Dropping this future leaves the outcome unknown, like losing the connection.
     ///
-    /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session is good for nothing: drop it.
+    /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session must be dropped.
     pub async fn fence_and_commit(
         &mut self,
         done: &Done<'_>,
         next: Option<&Claims<'_>>,
-    ) -> (CommitOutcome, Option<Result<Vec<Claimed>, sqlx::Error>>) {
-        let (conn, statements, guard) = self.parts();
-        let answer = Db::fence_and_commit(conn, statements, guard, done, next).await;
-        self.tx.forget_errors();
-        answer
+    ) -> (CommitOutcome, NextClaimed) {
+        let (conn, statements, state) = self.parts();
+        let (outcome, claimed) = Db::fence_and_commit(conn, statements, state, done, next).await;
+        let next = next.filter(|_| matches!(outcome, CommitOutcome::Committed));
+        (outcome, self.claim_next(next, claimed).await)
     }
 
-    /// Whether COMMIT may have been sent when the last [`fence_and_commit`](Self::fence_and_commit) was given up.
+    /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
     #[must_use]
     pub fn may_have_committed(&self) -> bool {
-        Db::may_have_committed(&self.guard)
+        Db::may_have_committed(&self.state)
     }
 
-    /// Commits a transaction of our own. Dropping this future leaves the outcome unknown, like losing the connection.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers; [`InboxDatabase::is_known_rollback`] tells what it means.
-    pub async fn commit(&mut self) -> Result<(), sqlx::Error> {
-        let (conn, _, guard) = self.parts();
-        level::<Db>(conn)?;
-        Db::commit(conn, guard).await
+    /// Waits until all commits of this session are durable. After an error nobody knows which are, whatever another
+    /// session would say.
+    pub async fn flush(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::flush(conn, statements, state).await
     }
 
     /// Rolls back whatever is open.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers; drop the session then.
-    pub async fn roll_back(&mut self) -> Result<(), sqlx::Error> {
-        let (conn, _, guard) = self.parts();
-        Db::roll_back(conn, guard).await
+    pub async fn roll_back(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::roll_back(conn, statements, state).await
     }
 
-    /// Begins the work on the next message of several, so that it can be taken back alone.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers, also when the message before left the transaction unusable.
-    pub async fn savepoint(&mut self) -> Result<(), sqlx::Error> {
-        self.tx.forget_errors();
-        let (conn, _, guard) = self.parts();
-        level::<Db>(conn)?;
-        Db::savepoint(conn, guard).await
-    }
-
-    /// Takes back what was done since the last step, and the claim of its message.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers; the whole transaction must be rolled back then.
-    pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> Result<(), sqlx::Error> {
-        let (conn, statements, guard) = self.parts();
-        level::<Db>(conn)?;
-        Db::roll_back_message(conn, statements, guard, key).await
-    }
-
-    /// What is there under keys that could not be claimed, in their order.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> Result<Vec<Existing>, sqlx::Error> {
-        let (conn, statements, guard) = self.parts();
-        Db::existing(conn, statements, guard, keys).await
-    }
-
-    /// Ends a transaction that has won no claim: answers what is there under its keys, rolls back, and claims `next`.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers; the session must not be used any more.
-    pub async fn skip(
-        &mut self,
-        keys: &[ClaimKey<'_>],
-        next: Option<&Claims<'_>>,
-    ) -> Result<(Vec<Existing>, Option<Result<Vec<Claimed>, sqlx::Error>>), sqlx::Error> {
-        let (conn, statements, guard) = self.parts();
-        Db::skip(conn, statements, guard, keys, next).await
-    }
-
-    /// Waits until everything that was committed before on this session is durable.
-    ///
-    /// # Errors
-    ///
-    /// Then nobody knows what is durable; the session must not be used any more.
-    pub async fn flush(&mut self) -> Result<(), sqlx::Error> {
-        let (conn, statements, guard) = self.parts();
-        Db::flush(conn, statements, guard).await
-    }
-
-    /// Whether a claim is committed, outside any transaction.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn find_claim(
-        &mut self,
-        key: ClaimKey<'_>,
-        mark: Option<&str>,
-    ) -> Result<FoundClaim, sqlx::Error> {
-        Db::find_claim(self.tx.conn(), &self.layout.statements, key, mark).await
-    }
-
-    /// Deletes the claim that the open transaction made.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers, also when something keeps the claim.
-    pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> Result<(), sqlx::Error> {
-        withdraw_claim::<Db>(self.tx.conn(), &self.layout.statements, key).await
-    }
-
-    /// Deletes a claim of an earlier transaction. Answers whether that took one away.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn delete_claim(&mut self, key: ClaimKey<'_>) -> Result<bool, sqlx::Error> {
-        Db::delete_claim(self.tx.conn(), &self.layout.statements, key).await
-    }
-
-    /// Stores a dead letter in the open transaction.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn store_dead_letter(
-        &mut self,
-        letter: &DeadLetter<'_>,
-        existing: ExistingEntry,
-    ) -> Result<(), sqlx::Error> {
-        Db::store_dead_letter(self.tx.conn(), &self.layout.statements, letter, existing).await
-    }
-
-    /// Counts a failure in the open transaction.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn record_failure(
-        &mut self,
-        key: ClaimKey<'_>,
-        failure: &FailureText,
-        ends_start: bool,
-    ) -> Result<u32, sqlx::Error> {
-        let statements = &self.layout.statements;
-        Db::record_failure(self.tx.conn(), statements, key, failure, ends_start).await
-    }
-
-    /// Counts the start of an attempt in a transaction of its own. With `below`, a message that must be watched alone
-    /// is not counted: `None`.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn record_start(
-        &mut self,
-        begin: &Arc<str>,
-        key: ClaimKey<'_>,
-        below: Option<u32>,
-    ) -> Result<Option<Counted>, sqlx::Error> {
-        self.begin(begin).await?;
-        let counted = Db::record_start(self.tx.conn(), &self.layout.statements, key, below).await?;
-        self.commit().await?;
-        Ok(counted)
-    }
-
-    /// Notes in a transaction of its own that a counted start came to an end; nothing at all counts any more against a
-    /// message that was processed.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn forget_start(
-        &mut self,
-        begin: &Arc<str>,
-        key: ClaimKey<'_>,
-        is_processed: bool,
-    ) -> Result<(), sqlx::Error> {
-        self.begin(begin).await?;
-        let statements = &self.layout.statements;
-        if is_processed {
-            Db::forget_counted(self.tx.conn(), statements, key).await?;
-        } else {
-            Db::forget_start(self.tx.conn(), statements, key).await?;
+    /// Claims `next`, unless the database did so together with the end of the last transaction.
+    async fn claim_next(&mut self, next: Option<&Claims<'_>>, claimed: NextClaimed) -> NextClaimed {
+        self.forget_transaction();
+        match claimed {
+            None => Some(self.claim(next?).await),
+            claimed => claimed,
         }
-        self.commit().await
     }
 
-    /// Stores a message in the open transaction, to be tried again after `delay`.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn store_message(
-        &mut self,
-        message: &WaitingMessage<'_>,
-        delay: Duration,
-    ) -> Result<(), sqlx::Error> {
-        Db::store_message(self.tx.conn(), &self.layout.statements, message, delay).await
+    fn forget_transaction(&mut self) {
+        self.tx.forget_error();
+        self.has_savepoint = false;
     }
+}
 
-    /// The payload of a message that waits in the database, or is in work from there, under a key.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers.
-    pub async fn waiting_payload(
-        &mut self,
-        key: ClaimKey<'_>,
-    ) -> Result<Option<Vec<u8>>, sqlx::Error> {
-        Db::waiting_payload(self.tx.conn(), &self.layout.statements, key).await
-    }
-
+/// Bookkeeping around a failure.
+impl<Db: InboxDatabase> Session<Db> {
     /// What kind of database error made a handler fail, if one did: found in the source chain of what it
     /// returned, or remembered by [`Tx`] from its last statement.
     #[must_use]
     pub fn cause_of(&self, error: &HandlerError) -> Option<ErrorClass> {
-        database_error::<Db>(error, self.tx.last_error())
+        chain(error)
+            .find_map(|error| error.downcast_ref::<sqlx::Error>())
+            .map(Db::classify)
+            .or_else(|| self.tx.last_error().map(|(class, _)| *class))
     }
 
     /// The text of the error that the last statement through [`Tx`] answered, if it failed.
@@ -399,12 +246,119 @@ impl<Db: InboxDatabase> Session<Db> {
         self.tx.last_error().map(|(_, text)| text.as_str())
     }
 
-    /// What a step of the database's works with. The guard knows by then what handlers may have changed.
-    fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements, &mut Db::Guard) {
-        if self.tx.take_footprints() {
-            Db::suspect(&mut self.guard);
+    /// Whether a claim is committed, and whether by the transaction with this `mark`. No transaction may be open.
+    pub async fn find_claim(
+        &mut self,
+        key: ClaimKey<'_>,
+        mark: Option<&str>,
+    ) -> sqlx::Result<FoundClaim> {
+        let (conn, statements, state) = self.parts();
+        let found = Db::committed_mark(conn, statements, state, key, mark).await?;
+        Ok(match found {
+            None => FoundClaim::Absent,
+            Some(found) if mark.is_none_or(|mark| mark == found) => FoundClaim::Ours,
+            Some(_) => FoundClaim::Foreign,
+        })
+    }
+
+    /// Begins a transaction without claims.
+    pub async fn begin(&mut self, begin: &Arc<str>) -> sqlx::Result<()> {
+        self.forget_transaction();
+        let (conn, statements, state) = self.parts();
+        Db::begin(conn, statements, state, begin).await
+    }
+
+    /// Commits a transaction in which no handler ran. Dropping this future leaves the outcome unknown; so does an
+    /// error, unless [`InboxDatabase::is_known_rollback`].
+    pub async fn commit(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        check_depth::<Db>(conn)?;
+        Db::commit(conn, statements, state).await
+    }
+
+    /// Deletes the claim that the open transaction made; fails if it stays.
+    pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        claim::withdraw::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Deletes the claim of an earlier transaction and returns whether there was one.
+    pub async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        claim::delete::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Counts a failure in the open transaction, and returns the sum of failures and starts. With `ends_start` it
+    /// takes the place of a counted start.
+    pub async fn record_failure(
+        &mut self,
+        key: ClaimKey<'_>,
+        failure: &FailureText,
+        ends_start: bool,
+    ) -> sqlx::Result<u32> {
+        let (conn, statements, _) = self.parts();
+        let starts = -i8::from(ends_start);
+        let counted = attempts::record::<Db>(conn, statements, key, Some(failure), starts).await?;
+        Ok(counted.all())
+    }
+
+    /// Counts the start of an attempt in a transaction of its own, and returns the new counts.
+    ///
+    /// With `below`, counts nothing and returns `None` for a message that must run exclusively: one that has an
+    /// unfinished start already, or would reach that number.
+    pub async fn record_start(
+        &mut self,
+        begin: &Arc<str>,
+        key: ClaimKey<'_>,
+        below: Option<u32>,
+    ) -> sqlx::Result<Option<Counted>> {
+        self.begin(begin).await?;
+        let (conn, statements, _) = self.parts();
+        let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
+        if below.is_some_and(|below| counted.starts > 1 || counted.all() >= below) {
+            self.roll_back().await?;
+            return Ok(None);
         }
-        (self.tx.conn(), &self.layout.statements, &mut self.guard)
+        self.commit().await?;
+        Ok(Some(counted))
+    }
+
+    /// Notes in a transaction of its own that a counted start has ended. Of a processed message all is forgotten.
+    pub async fn forget_start(
+        &mut self,
+        begin: &Arc<str>,
+        key: ClaimKey<'_>,
+        is_processed: bool,
+    ) -> sqlx::Result<()> {
+        self.begin(begin).await?;
+        let (conn, statements, _) = self.parts();
+        if is_processed {
+            attempts::forget::<Db>(conn, statements, key).await?;
+        } else {
+            attempts::forget_start::<Db>(conn, statements, key).await?;
+        }
+        self.commit().await
+    }
+
+    /// Parks a message for `delay`, in the open transaction.
+    pub async fn store_message(
+        &mut self,
+        message: &WaitingMessage<'_>,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        Db::store_message(self.tx.conn(), &self.layout.statements, message, delay).await
+    }
+
+    /// The payload of the message that is parked under a key, read in the open transaction.
+    pub async fn waiting_payload(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Vec<u8>>> {
+        Db::waiting_payload(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Stores a dead letter in the open transaction.
+    pub async fn store_dead_letter(
+        &mut self,
+        letter: &DeadLetter<'_>,
+        existing: ExistingEntry,
+    ) -> sqlx::Result<()> {
+        Db::store_dead_letter(self.tx.conn(), &self.layout.statements, letter, existing).await
     }
 }
 
@@ -412,7 +366,7 @@ impl<Db: InboxDatabase> Drop for Session<Db> {
     fn drop(&mut self) {
         // After a reset there is nothing left that could be interrupted.
         if !self.is_interrupted
-            && let Some(interruption) = Db::interrupt(&self.guard)
+            && let Some(interruption) = Db::interrupt(&self.state)
         {
             sqlx_core::rt::spawn(interruption);
         }
@@ -422,7 +376,7 @@ impl<Db: InboxDatabase> Drop for Session<Db> {
 impl<Db: InboxDatabase> fmt::Debug for Session<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Session")
-            .field("guard", &self.guard)
+            .field("state", &self.state)
             .finish_non_exhaustive()
     }
 }

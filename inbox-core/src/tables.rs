@@ -1,3 +1,5 @@
+//! The names of the tables, and which names are allowed.
+
 /// The names of the framework's tables and of the schema that they live in.
 ///
 /// A name may be anything the database accepts between quotes: `order`, `In Box` and `my-app` work. Refused
@@ -153,7 +155,8 @@ impl Tables {
         }
     }
 
-    const fn all(&self) -> [(&'static str, &str); 5] {
+    /// What each table is, and its name.
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 5] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -200,32 +203,6 @@ impl std::fmt::Display for InvalidTableNames {
 
 impl std::error::Error for InvalidTableNames {}
 
-/// Replaces whole words of a published SQL file: `(word in the file, what stands for it)`.
-pub(crate) fn substitute(sql: &str, words: &[(&str, String)]) -> String {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let mut out = String::with_capacity(sql.len());
-    let mut rest = sql;
-    while let Some(start) = rest.find(is_word) {
-        let (before, from_word) = rest.split_at(start);
-        out.push_str(before);
-        let end = from_word.find(|c| !is_word(c)).unwrap_or(from_word.len());
-        let (word, after) = from_word.split_at(end);
-        match words.iter().find(|(from, _)| *from == word) {
-            Some((_, to)) => out.push_str(to),
-            None => out.push_str(word),
-        }
-        rest = after;
-    }
-    out.push_str(rest);
-    out
-}
-
-/// Puts a checked name between double quotes.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(crate) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -266,14 +243,5 @@ mod tests {
             .check()
             .unwrap_err();
         assert!(problems.to_string().contains("both named"), "{problems}");
-    }
-
-    #[test]
-    fn only_whole_words_are_replaced() {
-        let words = [("inbox", "\"a\".\"b\"".to_owned())];
-        assert_eq!(
-            substitute("CREATE inbox_x inbox(inbox);", &words),
-            "CREATE inbox_x \"a\".\"b\"(\"a\".\"b\");"
-        );
     }
 }

@@ -1,14 +1,14 @@
+//! The handler's side of a worker's connection.
+
 use std::fmt;
 use std::future::{Ready, ready};
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use sqlx_core::transaction::TransactionManager;
 
 use crate::db::{ErrorClass, InboxDatabase};
-use crate::error::HandlerError;
 
 /// The transaction that a handler works in: the claim of its message is already in it.
 ///
@@ -19,8 +19,8 @@ use crate::error::HandlerError;
 /// A unit test makes one with [`Tx::begin`]; it is rolled back when it is dropped.
 pub struct Tx<Db: InboxDatabase> {
     conn: PoolConnection<Db>,
-    memory: ErrorMemory,
-    footprints: Footprints,
+    last_error: LastError,
+    dirty: DirtyFlag,
     on_drop: OnDrop,
 }
 
@@ -44,12 +44,7 @@ impl<Db: InboxDatabase> Tx<Db> {
     ///
     /// What the pool or the database answers.
     pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
-        let mut tx = Self {
-            conn: pool.acquire().await?,
-            memory: ErrorMemory::default(),
-            footprints: Footprints::default(),
-            on_drop: OnDrop::RollBack,
-        };
+        let mut tx = Self::new(pool.acquire().await?, OnDrop::RollBack);
         Db::TransactionManager::begin(&mut tx.conn, None).await?;
         Ok(tx)
     }
@@ -95,13 +90,12 @@ impl<Db: InboxDatabase> Tx<Db> {
         ready(())
     }
 
-    /// A worker's: not begun, and closed on drop until it is reset.
-    pub(crate) fn of_worker(conn: PoolConnection<Db>) -> Self {
+    pub(crate) fn new(conn: PoolConnection<Db>, on_drop: OnDrop) -> Self {
         Self {
             conn,
-            memory: ErrorMemory::default(),
-            footprints: Footprints::default(),
-            on_drop: OnDrop::Close,
+            last_error: LastError::default(),
+            dirty: DirtyFlag::default(),
+            on_drop,
         }
     }
 
@@ -113,22 +107,26 @@ impl<Db: InboxDatabase> Tx<Db> {
         &mut self.conn
     }
 
-    pub(crate) fn forget_errors(&mut self) {
-        self.memory.forget();
+    pub(crate) fn forget_error(&mut self) {
+        self.last_error.0 = None;
     }
 
     pub(crate) const fn last_error(&self) -> Option<&(ErrorClass, String)> {
-        self.memory.0.as_ref()
+        self.last_error.0.as_ref()
     }
 
     /// Whether something ran since the last call that may have changed the session itself.
-    pub(crate) fn take_footprints(&mut self) -> bool {
-        std::mem::take(self.footprints.0.get_mut())
+    pub(crate) fn take_dirty(&mut self) -> bool {
+        std::mem::take(&mut self.dirty.0)
     }
 
-    /// Connection and what is known of it, borrowed side by side.
-    pub(crate) fn parts(&mut self) -> (&mut Db::Connection, &mut ErrorMemory, &Footprints) {
-        (&mut self.conn, &mut self.memory, &self.footprints)
+    /// Forgets the last error, and lends the executor what it needs for a statement.
+    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
+    pub(crate) fn start_statement(
+        &mut self,
+    ) -> (&mut Db::Connection, &mut LastError, &mut DirtyFlag) {
+        self.forget_error();
+        (&mut self.conn, &mut self.last_error, &mut self.dirty)
     }
 }
 
@@ -159,7 +157,7 @@ impl<Db: InboxDatabase> Deref for Tx<Db> {
 impl<Db: InboxDatabase> DerefMut for Tx<Db> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         // What runs on the connection itself is not seen.
-        self.footprints.leave();
+        self.dirty.0 = true;
         &mut self.conn
     }
 }
@@ -177,13 +175,9 @@ impl<Db: InboxDatabase> fmt::Debug for Tx<Db> {
 /// Wrappers such as `anyhow::Error` can hide a database error so that it is found in no source chain; what a
 /// failed handler's last statement answered is then known from here.
 #[derive(Debug, Default)]
-pub(crate) struct ErrorMemory(Option<(ErrorClass, String)>);
+pub(crate) struct LastError(Option<(ErrorClass, String)>);
 
-impl ErrorMemory {
-    pub(crate) fn forget(&mut self) {
-        self.0 = None;
-    }
-
+impl LastError {
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn note<Db: InboxDatabase>(&mut self, error: &sqlx::Error) {
         self.0 = Some((Db::classify(error), error.to_string()));
@@ -192,19 +186,13 @@ impl ErrorMemory {
 
 /// Whether a handler may have changed what outlives its transaction: settings, databases, temporary tables.
 #[derive(Debug, Default)]
-pub(crate) struct Footprints(AtomicBool);
+pub(crate) struct DirtyFlag(bool);
 
-impl Footprints {
-    fn leave(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
+impl DirtyFlag {
     /// Looks at a text that is about to run.
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-    pub(crate) fn look_at<Db: InboxDatabase>(&self, text: &str) {
-        if Db::may_outlive_transaction(text) {
-            self.leave();
-        }
+    pub(crate) fn watch<Db: InboxDatabase>(&mut self, text: &str) {
+        self.0 |= Db::may_outlive_transaction(text);
     }
 }
 
@@ -285,14 +273,3 @@ pub trait CommitBelongsToTheRuntime {}
     label = "to roll back, return `Err(..)`"
 )]
 pub trait RollbackBelongsToTheRuntime {}
-
-/// The database error in the chain of what a handler returned, or else the one that `Tx` remembers.
-pub(crate) fn database_error<Db: InboxDatabase>(
-    error: &HandlerError,
-    remembered: Option<&(ErrorClass, String)>,
-) -> Option<ErrorClass> {
-    crate::error::chain(error)
-        .find_map(|e| e.downcast_ref::<sqlx::Error>())
-        .map(Db::classify)
-        .or_else(|| remembered.map(|(class, _)| *class))
-}

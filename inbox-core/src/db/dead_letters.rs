@@ -1,72 +1,192 @@
-//! The SQL of dead letters: how they are kept, looked at, replayed and discarded.
+//! The SQL of dead letters: store, list, replay and discard.
 
-use std::future::Future;
+use std::borrow::Cow;
+use std::time::{Duration, SystemTime};
 
-use crate::db::{ClaimKey, Dialect};
+use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
+use super::dialect::{Dialect, TableNames};
+use super::driver::{Query, Row};
+use super::{attempts, stored};
 use crate::dead_letter::{
-    DeadLetter, DeadLetterEntry, DeadLetterQuery, ExistingEntry, StoredDeadLetter,
+    DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
+    DeadLetterState, ExistingEntry, StoredDeadLetter,
 };
 
-/// Where dead letters are kept. What changes an entry runs in a transaction of the caller's.
+/// The table of dead letters. What changes an entry runs in the caller's transaction.
 pub trait DeadLetterStore: Dialect {
-    /// Stores a dead letter, or does to the entry that it has already what `existing` says.
+    /// Stores a dead letter; `existing` says what happens to an open entry that it has already.
     fn store_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let stored = Query::<Self>::new(insert::<Self>(statements, existing))
+                .id(letter.storable_id().as_deref())
+                .id(letter.consumer)
+                .bytes(&letter.entry_key())
+                .text(letter.source)
+                .text(letter.storable_type().as_deref())
+                .text(letter.handler)
+                .text(letter.reason.as_str())
+                .text(letter.text.as_str())
+                .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
+                .text(letter.envelope.to_document().as_str())
+                .bytes(letter.payload())
+                .execute(conn)
+                .await?;
+            if matches!(existing, ExistingEntry::Reopen) {
+                check_written(stored)?;
+            }
+            // These reasons can come without a counted failure. A copy whose snapshot is too old to show the letter
+            // must still meet a conflict, so the row of attempts is written anyway.
+            if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
+                && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
+            {
+                let key = ClaimKey {
+                    consumer,
+                    message_id,
+                };
+                attempts::record::<Self>(conn, statements, key, None, 0).await?;
+            }
+            Ok(())
+        }
+    }
 
     /// How many entries meet the conditions of a query, on all pages.
     fn count_dead_letters(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         query: &DeadLetterQuery,
-    ) -> impl Future<Output = Result<u64, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
+        async move {
+            let rows = search::<Self>(conn, statements, "count(*)", query, "").await?;
+            rows.first().map_or(Ok(0), |row| row.integer(0))
+        }
+    }
 
-    /// One page of entries, and one more where there is one.
+    /// One page of entries, and the first of the next page if there is one.
     fn list_dead_letters(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         query: &DeadLetterQuery,
-    ) -> impl Future<Output = Result<Vec<DeadLetterEntry>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetterEntry>>> + Send {
+        async move {
+            let (beyond, direction) = match query.order {
+                DeadLetterOrder::NewestFirst => ('<', "DESC"),
+                DeadLetterOrder::OldestFirst => ('>', "ASC"),
+            };
+            let after = query.after.map(|id| format!("AND id {beyond} {id}"));
+            let page = format!(
+                "{} ORDER BY id {direction} LIMIT {}",
+                after.unwrap_or_default(),
+                i64::from(query.page_size) + 1
+            );
+            let rows = search::<Self>(conn, statements, &columns::<Self>(), query, &page).await?;
+            rows.iter().map(entry).collect()
+        }
+    }
 
-    /// An entry with everything of its message.
+    /// An entry with its message.
     fn read_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         id: i64,
-    ) -> impl Future<Output = Result<Option<StoredDeadLetter>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<StoredDeadLetter>>> + Send {
+        async move {
+            let select = Query::<Self>::new(format!(
+                "SELECT {}, headers, payload FROM {} WHERE id = $1",
+                columns::<Self>(),
+                Self::table_names(statements).dead_letters
+            ));
+            let Some(row) = select.integer(id).optional(conn).await? else {
+                return Ok(None);
+            };
+            Ok(Some(StoredDeadLetter {
+                entry: entry(&row)?,
+                document: row.text(15)?,
+                payload: row.bytes(16)?.into(),
+            }))
+        }
+    }
 
-    /// An entry without its message, as it is now.
+    /// An entry without its message.
     fn find_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         id: i64,
-    ) -> impl Future<Output = Result<Option<DeadLetterEntry>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<DeadLetterEntry>>> + Send {
+        find::<Self>(conn, statements, id, "")
+    }
 
-    /// Like [`find_dead_letter`](Self::find_dead_letter), and nobody else changes it before the open transaction ends.
+    /// Like [`find_dead_letter`](Self::find_dead_letter), and locks the entry until the transaction ends.
     fn lock_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         id: i64,
-    ) -> impl Future<Output = Result<Option<DeadLetterEntry>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<DeadLetterEntry>>> + Send {
+        find::<Self>(conn, statements, id, Self::FOR_UPDATE)
+    }
 
-    /// Another open entry than `id` that holds the message of this key back, if there is one.
+    /// An open entry other than `id` that blocks the message of this key.
     fn dead_letter_beside(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         key: ClaimKey<'_>,
         id: i64,
-    ) -> impl Future<Output = Result<Option<i64>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send {
+        async move {
+            let select = key.query::<Self>(format!(
+                "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {} ORDER BY id LIMIT 1",
+                Self::table_names(statements).dead_letters,
+                is_blocking()
+            ));
+            let row = select.integer(id).optional(conn).await?;
+            row.map(|row| row.integer(0)).transpose()
+        }
+    }
 
-    /// Copies an entry's message to those that wait for their next attempt, which is due now. One that is done waits
-    /// again; one that waits or is in work is left as it is, and the answer is `false`.
+    /// Copies an entry's message to those that wait, due now. Returns `false` if it is pending or leased already.
     fn queue_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         id: i64,
-    ) -> impl Future<Output = Result<bool, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async move {
+            let TableNames {
+                dead_letters,
+                messages,
+                ..
+            } = Self::table_names(statements);
+            let Some(entry) = Self::find_dead_letter(conn, statements, id).await? else {
+                return Ok(false);
+            };
+            // An entry without a consumer goes to whoever takes its type, and may have no id.
+            let (consumer, message_id) = entry
+                .consumer
+                .zip(entry.message_id)
+                .unwrap_or_else(|| (String::new(), format!("dead-letter:{id}")));
+            let key = ClaimKey {
+                consumer: &consumer,
+                message_id: &message_id,
+            };
+            // Asked first, because MySQL counts a row that an insert leaves alone as affected.
+            let waiting = format!(
+                "SELECT id FROM {messages} WHERE {BY_KEY} AND status <> 'done' {}",
+                Self::FOR_UPDATE
+            );
+            if key.query::<Self>(waiting).optional(conn).await?.is_some() {
+                return Ok(false);
+            }
+            let values = format!(
+                "SELECT $1, $2, source, headers, payload, {} FROM {dead_letters} WHERE id = $3",
+                Self::CURRENT_TIME
+            );
+            let insert = key.query::<Self>(stored::insert::<Self>(statements, &values));
+            Ok(insert.integer(id).execute(conn).await? > 0)
+        }
+    }
 
     /// Notes in an entry that it was replayed, now and by whom.
     fn mark_dead_letter_replayed(
@@ -74,346 +194,166 @@ pub trait DeadLetterStore: Dialect {
         statements: &Self::Statements,
         id: i64,
         by: &str,
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let update = Query::<Self>::new(format!(
+                "UPDATE {} SET replayed_at = {}, replayed_by = $2, replays = replays + 1 WHERE id = $1",
+                Self::table_names(statements).dead_letters,
+                Self::CURRENT_TIME
+            ));
+            check_written(update.integer(id).text(by).execute(conn).await?)
+        }
+    }
 
-    /// Forgets the failures and starts counted under a key, so that its message has all its attempts again. Answers whether there
-    /// were any.
+    /// Gives a message all its attempts again. Returns whether any failures or starts were counted.
     fn forget_counted(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         key: ClaimKey<'_>,
-    ) -> impl Future<Output = Result<bool, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        attempts::forget::<Self>(conn, statements, key)
+    }
 
-    /// Deletes an entry. Answers whether it was there.
+    /// Deletes an entry and returns whether there was one.
     fn remove_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         id: i64,
-    ) -> impl Future<Output = Result<bool, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async move {
+            let dead_letters = &Self::table_names(statements).dead_letters;
+            let delete = Query::<Self>::new(format!("DELETE FROM {dead_letters} WHERE id = $1"));
+            Ok(delete.integer(id).execute(conn).await? > 0)
+        }
+    }
 }
 
-/// What stands before the number of an entry without a consumer in the id under which its message waits.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(super) const QUEUED_ID: &str = "dead-letter:";
+impl<Db: Dialect> DeadLetterStore for Db {}
 
-/// The methods of [`DeadLetterStore`] that bind nothing but the number of an entry, or what a query's builder binds.
-///
-/// The driver's traits for binding are satisfied by a concrete database alone, so this is a macro and no provided method.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-macro_rules! dead_letters_by_row {
-    ($conn:ty) => {
-        async fn count_dead_letters(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            query: &$crate::dead_letter::DeadLetterQuery,
-        ) -> Result<u64, sqlx::Error> {
-            let mut sql =
-                $crate::db::dead_letters::filtered::<Self>(&statements.dead_letters.count, query);
-            let row = sql.build().persistent(false).fetch_one(conn).await?;
-            Ok(u64::try_from(sqlx::Row::try_get::<i64, _>(&row, 0)?).unwrap_or_default())
-        }
-
-        async fn list_dead_letters(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            query: &$crate::dead_letter::DeadLetterQuery,
-        ) -> Result<Vec<$crate::dead_letter::DeadLetterEntry>, sqlx::Error> {
-            let mut sql =
-                $crate::db::dead_letters::filtered::<Self>(&statements.dead_letters.list, query);
-            $crate::db::dead_letters::paged(&mut sql, query);
-            let rows = sql.build().persistent(false).fetch_all(conn).await?;
-            rows.iter().map($crate::db::dead_letters::entry).collect()
-        }
-
-        async fn read_dead_letter(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            id: i64,
-        ) -> Result<Option<$crate::dead_letter::StoredDeadLetter>, sqlx::Error> {
-            let row = sqlx::query(statements.dead_letters.read.text())
-                .bind(id)
-                .fetch_optional(conn)
-                .await?;
-            row.as_ref()
-                .map($crate::db::dead_letters::stored)
-                .transpose()
-        }
-
-        async fn find_dead_letter(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            id: i64,
-        ) -> Result<Option<$crate::dead_letter::DeadLetterEntry>, sqlx::Error> {
-            let row = sqlx::query(statements.dead_letters.find.text())
-                .bind(id)
-                .fetch_optional(conn)
-                .await?;
-            row.as_ref()
-                .map($crate::db::dead_letters::entry)
-                .transpose()
-        }
-
-        async fn remove_dead_letter(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            id: i64,
-        ) -> Result<bool, sqlx::Error> {
-            let removed = sqlx::query(statements.dead_letters.remove.text())
-                .bind(id)
-                .execute(conn)
-                .await?;
-            Ok(removed.rows_affected() > 0)
-        }
+fn insert<Db: Dialect>(statements: &Db::Statements, existing: ExistingEntry) -> String {
+    let TableNames {
+        dead_letters,
+        attempts,
+        ..
+    } = Db::table_names(statements);
+    let now = Db::CURRENT_TIME;
+    let most_attempts = format!("{}({dead_letters}.attempts, $9)", Db::GREATEST);
+    let changes = [
+        ("reason", "excluded.reason"),
+        ("failure", "excluded.failure"),
+        ("handler", "excluded.handler"),
+        ("attempts", &most_attempts),
+        ("last_failed_at", now),
+        ("replayed_at", "NULL"),
+    ];
+    let condition = match existing {
+        ExistingEntry::Reopen => "TRUE",
+        ExistingEntry::Leave => &format!("{dead_letters}.replayed_at IS NOT NULL"),
     };
+    format!(
+        "INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type, \
+             handler, reason, failure, attempts, headers, payload, first_failed_at) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
+             COALESCE((SELECT first_failed_at FROM {attempts} WHERE {BY_KEY}), {now})) {}",
+        Db::on_conflict(dead_letters, "entry_key", &changes, condition)
+    )
 }
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(in crate::db) use dead_letters_by_row;
 
-/// The other methods, where a statement numbers its parameters and compares ids as text.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-macro_rules! dead_letters_by_number {
-    ($conn:ty) => {
-        async fn store_dead_letter(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            letter: &$crate::dead_letter::DeadLetter<'_>,
-            existing: $crate::dead_letter::ExistingEntry,
-        ) -> Result<(), sqlx::Error> {
-            let statement = match existing {
-                $crate::dead_letter::ExistingEntry::Reopen => &statements.dead_letters.keep,
-                $crate::dead_letter::ExistingEntry::Leave => &statements.dead_letters.keep_beside,
-            };
-            let stored = sqlx::query(statement.text())
-                .bind(letter.entry_key())
-                .bind(letter.source)
-                .bind(letter.consumer)
-                .bind(letter.storable_id())
-                .bind(letter.storable_type())
-                .bind(letter.handler)
-                .bind(letter.reason.as_str())
-                .bind(letter.text.as_str())
-                .bind(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
-                .bind(letter.envelope.to_document())
-                .bind(&**letter.payload())
-                .execute(conn)
-                .await?;
-            match existing {
-                // A trigger that swallows it must not cost the message.
-                $crate::dead_letter::ExistingEntry::Reopen if stored.rows_affected() == 0 => {
-                    Err(sqlx::Error::RowNotFound)
-                }
-                _ => Ok(()),
-            }
-        }
+/// A write that a trigger swallowed must not pass for done.
+const fn check_written(rows: u64) -> sqlx::Result<()> {
+    match rows {
+        0 => Err(sqlx::Error::RowNotFound),
+        _ => Ok(()),
+    }
+}
 
-        async fn dead_letter_beside(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            key: $crate::db::ClaimKey<'_>,
-            id: i64,
-        ) -> Result<Option<i64>, sqlx::Error> {
-            sqlx::query_scalar(statements.dead_letters.beside.text())
-                .bind(key.message_id)
-                .bind(key.consumer)
-                .bind(id)
-                .fetch_optional(conn)
-                .await
-        }
+async fn find<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    id: i64,
+    locking: &str,
+) -> sqlx::Result<Option<DeadLetterEntry>> {
+    let select = Query::<Db>::new(format!(
+        "SELECT {} FROM {} WHERE id = $1 {locking}",
+        columns::<Db>(),
+        Db::table_names(statements).dead_letters
+    ));
+    let row = select.integer(id).optional(conn).await?;
+    row.as_ref().map(entry).transpose()
+}
 
-        async fn queue_dead_letter(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            id: i64,
-        ) -> Result<bool, sqlx::Error> {
-            let queued = sqlx::query(statements.dead_letters.queue.text())
-                .bind(id)
-                .execute(conn)
-                .await?;
-            Ok(queued.rows_affected() > 0)
+/// Selects `columns` of the entries that meet the conditions of `query`.
+async fn search<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    columns: &str,
+    query: &DeadLetterQuery,
+    page: &str,
+) -> sqlx::Result<Vec<Row<Db>>> {
+    let mut conditions = String::from(match query.state {
+        DeadLetterState::Open => "replayed_at IS NULL",
+        DeadLetterState::Replayed => "replayed_at IS NOT NULL",
+        DeadLetterState::All => "TRUE",
+    });
+    let mut values = Vec::new();
+    for (column, value) in [
+        ("consumer_name", query.consumer.as_deref()),
+        ("source", query.source.as_deref()),
+        ("reason", query.reason.map(DeadLetterReason::as_str)),
+        ("message_type", query.message_type.as_deref()),
+        ("message_id", query.message_id.as_deref()),
+    ] {
+        if let Some(value) = value {
+            values.push(storable(Cow::Borrowed(value)));
+            conditions += &format!(" AND {column} = ${}", values.len());
         }
+    }
+    let dead_letters = &Db::table_names(statements).dead_letters;
+    let mut select = Query::new(format!(
+        "SELECT {columns} FROM {dead_letters} WHERE {conditions} {page}"
+    ));
+    for value in &values {
+        select = select.text(&**value);
+    }
+    select.uncached().all(conn).await
+}
 
-        async fn mark_dead_letter_replayed(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            id: i64,
-            by: &str,
-        ) -> Result<(), sqlx::Error> {
-            let marked = sqlx::query(statements.dead_letters.mark.text())
-                .bind(id)
-                .bind(by)
-                .execute(conn)
-                .await?;
-            match marked.rows_affected() {
-                // A trigger that swallows it.
-                0 => Err(sqlx::Error::RowNotFound),
-                _ => Ok(()),
-            }
-        }
+/// The columns that [`entry`] reads.
+fn columns<Db: Dialect>() -> String {
+    let times = ["first_failed_at", "last_failed_at", "replayed_at"].map(Db::epoch_microseconds);
+    format!(
+        "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
+         replayed_by, attempts, replays, length(payload), {}",
+        times.join(", ")
+    )
+}
 
-        async fn forget_counted(
-            conn: &mut $conn,
-            statements: &Self::Statements,
-            key: $crate::db::ClaimKey<'_>,
-        ) -> Result<bool, sqlx::Error> {
-            let forgotten = sqlx::query(statements.dead_letters.forget_failures.text())
-                .bind(key.message_id)
-                .bind(key.consumer)
-                .execute(conn)
-                .await?;
-            Ok(forgotten.rows_affected() > 0)
-        }
+fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
+    Ok(DeadLetterEntry {
+        id: row.integer(0)?,
+        source: row.text(1)?,
+        consumer: row.optional_text(2)?,
+        message_id: row.optional_text(3)?,
+        message_type: row.optional_text(4)?,
+        handler: row.optional_text(5)?,
+        reason: row.text(6)?,
+        failure: row.text(7)?,
+        replayed_by: row.optional_text(8)?,
+        attempts: row.integer(9)?,
+        replays: row.integer(10)?,
+        payload_bytes: row.integer(11)?,
+        first_failed_at: moment(row.integer(12)?),
+        last_failed_at: moment(row.integer(13)?),
+        replayed_at: row.optional_integer(14)?.map(moment),
+    })
+}
+
+fn moment(microseconds: i64) -> SystemTime {
+    let distance = Duration::from_micros(microseconds.unsigned_abs());
+    let moment = if microseconds < 0 {
+        SystemTime::UNIX_EPOCH.checked_sub(distance)
+    } else {
+        SystemTime::UNIX_EPOCH.checked_add(distance)
     };
+    moment.unwrap_or(SystemTime::UNIX_EPOCH)
 }
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(in crate::db) use dead_letters_by_number;
-
-/// What the databases have in common.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-mod common {
-    use std::time::{Duration, SystemTime};
-
-    use sqlx::{ColumnIndex, Database, Decode, Encode, QueryBuilder, Row, Type};
-
-    use crate::db::storable;
-    use crate::dead_letter::{
-        DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason, DeadLetterState,
-        StoredDeadLetter,
-    };
-
-    /// `reason` is none of those that stand beside a claim.
-    pub(in crate::db) fn holds() -> String {
-        format!(
-            "reason NOT IN ('{}', '{}')",
-            DeadLetterReason::HandlerCommitted,
-            DeadLetterReason::Collision
-        )
-    }
-
-    /// The columns of an entry, in the order in which [`entry`] reads them. `time` makes microseconds since 1970 of a
-    /// time, as a 64-bit integer; `integer` makes a 64-bit integer of a number, and `text` a text of what is compared as
-    /// bytes.
-    pub(in crate::db) fn columns(
-        time: impl Fn(&str) -> String,
-        integer: impl Fn(&str) -> String,
-        text: impl Fn(&str) -> String,
-    ) -> String {
-        [
-            "id, source".to_owned(),
-            text("consumer_name"),
-            text("message_id"),
-            "message_type, handler, reason, failure, replayed_by".to_owned(),
-            integer("attempts"),
-            integer("replays"),
-            integer("length(payload)"),
-            time("first_failed_at"),
-            time("last_failed_at"),
-            time("replayed_at"),
-        ]
-        .join(", ")
-    }
-
-    /// An entry from a row that begins with [`columns`].
-    pub(in crate::db) fn entry<R: Row>(row: &R) -> Result<DeadLetterEntry, sqlx::Error>
-    where
-        usize: ColumnIndex<R>,
-        String: for<'r> Decode<'r, R::Database> + Type<R::Database>,
-        i64: for<'r> Decode<'r, R::Database> + Type<R::Database>,
-    {
-        let text = |column: usize| row.try_get::<Option<String>, _>(column);
-        let number = |column: usize| row.try_get::<i64, _>(column);
-        let time = |column: usize| {
-            let microseconds = row.try_get::<Option<i64>, _>(column)?;
-            Ok::<_, sqlx::Error>(microseconds.map(moment))
-        };
-        Ok(DeadLetterEntry {
-            id: number(0)?,
-            source: row.try_get(1)?,
-            consumer: text(2)?,
-            message_id: text(3)?,
-            message_type: text(4)?,
-            handler: text(5)?,
-            reason: row.try_get(6)?,
-            failure: row.try_get(7)?,
-            replayed_by: text(8)?,
-            attempts: u32::try_from(number(9)?).unwrap_or_default(),
-            replays: u32::try_from(number(10)?).unwrap_or_default(),
-            payload_bytes: u64::try_from(number(11)?).unwrap_or_default(),
-            first_failed_at: time(12)?.unwrap_or(SystemTime::UNIX_EPOCH),
-            last_failed_at: time(13)?.unwrap_or(SystemTime::UNIX_EPOCH),
-            replayed_at: time(14)?,
-        })
-    }
-
-    /// An entry with its message, from a row with headers and payload behind [`columns`].
-    pub(in crate::db) fn stored<R: Row>(row: &R) -> Result<StoredDeadLetter, sqlx::Error>
-    where
-        usize: ColumnIndex<R>,
-        String: for<'r> Decode<'r, R::Database> + Type<R::Database>,
-        Vec<u8>: for<'r> Decode<'r, R::Database> + Type<R::Database>,
-        i64: for<'r> Decode<'r, R::Database> + Type<R::Database>,
-    {
-        Ok(StoredDeadLetter {
-            entry: entry(row)?,
-            document: row.try_get(15)?,
-            payload: row.try_get::<Vec<u8>, _>(16)?.into(),
-        })
-    }
-
-    fn moment(microseconds: i64) -> SystemTime {
-        let distance = Duration::from_micros(microseconds.unsigned_abs());
-        let moment = if microseconds < 0 {
-            SystemTime::UNIX_EPOCH.checked_sub(distance)
-        } else {
-            SystemTime::UNIX_EPOCH.checked_add(distance)
-        };
-        moment.unwrap_or(SystemTime::UNIX_EPOCH)
-    }
-
-    /// `start`, which ends with the table, and the conditions of a query.
-    pub(in crate::db) fn filtered<Db>(start: &str, query: &DeadLetterQuery) -> QueryBuilder<Db>
-    where
-        Db: Database,
-        Db::Arguments: Default,
-        String: for<'t> Encode<'t, Db> + Type<Db>,
-    {
-        let mut sql = QueryBuilder::new(start);
-        sql.push(match query.state {
-            DeadLetterState::Open => " WHERE replayed_at IS NULL",
-            DeadLetterState::Replayed => " WHERE replayed_at IS NOT NULL",
-            DeadLetterState::All => " WHERE 1 = 1",
-        });
-        let reason = query.reason.map(|reason| reason.as_str().to_owned());
-        for (column, value) in [
-            ("consumer_name", &query.consumer),
-            ("source", &query.source),
-            ("reason", &reason),
-            ("message_type", &query.message_type),
-            ("message_id", &query.message_id),
-        ] {
-            if let Some(value) = value {
-                sql.push(" AND ").push(column).push(" = ");
-                sql.push_bind(storable(value.as_str().into()).into_owned());
-            }
-        }
-        sql
-    }
-
-    /// Adds where a page begins, its order, and its size and one more.
-    pub(in crate::db) fn paged<Db>(sql: &mut QueryBuilder<Db>, query: &DeadLetterQuery)
-    where
-        Db: Database,
-        i64: for<'t> Encode<'t, Db> + Type<Db>,
-    {
-        let (behind, order) = match query.order {
-            DeadLetterOrder::NewestFirst => (" AND id < ", " ORDER BY id DESC LIMIT "),
-            DeadLetterOrder::OldestFirst => (" AND id > ", " ORDER BY id LIMIT "),
-        };
-        if let Some(after) = query.after {
-            sql.push(behind).push_bind(after);
-        }
-        sql.push(order).push_bind(i64::from(query.page_size) + 1);
-    }
-}
-
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(super) use common::{columns, entry, filtered, holds, paged, stored};

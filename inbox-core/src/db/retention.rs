@@ -1,7 +1,14 @@
-use std::future::Future;
+//! The purge: deletes claims and counted failures that are older than the retention.
+
 use std::time::Duration;
 
-use super::Dialect;
+use super::dialect::{Dialect, TableNames};
+
+/// How long a batch waits for a lock: whoever holds it has more important things to do.
+pub(super) const LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a statement of a batch may take: it would keep its locks even after its client is gone.
+pub(super) const STATEMENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Removes what is older than the retention, in batches.
 pub trait Retention: Dialect {
@@ -21,7 +28,7 @@ pub trait Retention: Dialect {
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         batch: &PurgeBatch<'_>,
-    ) -> impl Future<Output = Result<Purged, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Purged>> + Send;
 }
 
 /// What one batch of a purge looks at.
@@ -47,6 +54,16 @@ pub enum Expiring {
     Attempts,
 }
 
+impl Expiring {
+    /// Their table, and the column with their time.
+    pub(super) fn table_and_time(self, tables: &TableNames) -> (&str, &'static str) {
+        match self {
+            Self::Claims => (&tables.processed, "received_at"),
+            Self::Attempts => (&tables.attempts, "last_failed_at"),
+        }
+    }
+}
+
 /// How far a purge has come: what lies before was examined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PurgePosition {
@@ -58,7 +75,6 @@ pub struct PurgePosition {
 
 impl PurgePosition {
     /// The position after a batch that came to `at` and kept `kept` rows of that time.
-    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn after(from: Option<&Self>, at: String, kept: i64) -> Self {
         let before = from
             .filter(|from| from.at == at)
@@ -87,30 +103,18 @@ pub enum Purged {
     },
 }
 
-impl Purged {
-    /// A batch that found nothing.
-    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-    pub(crate) const NOTHING: Self = Self::Rows {
-        examined: 0,
-        removed: 0,
-        next: None,
-    };
-}
-
-/// How long a batch waits for a lock: whoever holds it has more important things to do.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(crate) const LOCK_WAIT: Duration = Duration::from_secs(1);
-
-/// Whether `row`, of a table of claims or attempts, is still needed by something open, as SQL. An entry that names no
-/// consumer stands for whoever takes the message when it is replayed.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(crate) fn is_needed(row: &str, dead_letters: &str, messages: &str) -> String {
+/// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
+/// for all consumers.
+pub(super) fn is_needed(tables: &TableNames) -> String {
     format!(
-        "(EXISTS (SELECT 1 FROM {dead_letters} AS letter WHERE letter.message_id = {row}.message_id \
-         AND COALESCE(letter.consumer_name, {row}.consumer_name) = {row}.consumer_name \
-         AND letter.replayed_at IS NULL) \
-         OR EXISTS (SELECT 1 FROM {messages} AS stored WHERE stored.message_id = {row}.message_id \
-         AND stored.consumer_name IN ({row}.consumer_name, '') AND stored.status <> 'done'))"
+        "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \
+             WHERE letter.message_id = old.message_id AND letter.replayed_at IS NULL \
+             AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name) \
+         OR EXISTS (SELECT 1 FROM {messages} AS waiting \
+             WHERE waiting.message_id = old.message_id AND waiting.status <> 'done' \
+             AND waiting.consumer_name IN (old.consumer_name, '')))",
+        dead_letters = tables.dead_letters,
+        messages = tables.messages,
     )
 }
 

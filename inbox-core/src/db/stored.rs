@@ -1,55 +1,104 @@
-//! Messages that wait in the database: for their next attempt, or to be replayed.
+//! Messages that wait in the database: parked for their next attempt, or to be replayed.
 
-use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sqlx::Connection as _;
 
-use crate::db::{ClaimKey, Dialect};
-use crate::message::Envelope;
-use crate::message::InvalidDocument;
+use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
+use super::dialect::{Dialect, list};
+use super::driver::{Query, Row};
+use crate::message::{Envelope, InvalidDocument};
 
 /// The table of messages that wait in the database.
 ///
-/// A row is pending until it is due, then in the hands of one worker for the time of a lease, and gone when the message is
-/// done. A lease is no lock: whoever loses it may still be at work, and then the claim of the message decides.
+/// A row is pending until it is due, then leased to one worker, and deleted when the message is done. A lease is no
+/// lock: whoever loses it may still be at work, and then the claim of the message decides.
 pub trait MessageStore: Dialect {
-    /// Stores a message for another try after `delay`, in the open transaction. A row of its key that waits already, or
-    /// is in work, stays as it is.
+    /// Parks a message for `delay`, in the open transaction. A row of its key that is pending or leased stays as it is.
     fn store_message(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         message: &WaitingMessage<'_>,
         delay: Duration,
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let values = format!("VALUES ($1, $2, $3, $4, $5, {})", Self::now_plus("$6"));
+            message
+                .key
+                .query::<Self>(insert::<Self>(statements, &values))
+                .text(message.source)
+                .text(message.envelope.to_document().as_str())
+                .bytes(&message.envelope.payload)
+                .integer(delay.as_micros())
+                .execute(conn)
+                .await?;
+            Ok(())
+        }
+    }
 
-    /// The payload of a message that waits or is in work, if there is one under the key.
+    /// The payload of the message that is pending or leased under a key.
     fn waiting_payload(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         key: ClaimKey<'_>,
-    ) -> impl Future<Output = Result<Option<Vec<u8>>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<Vec<u8>>>> + Send {
+        async move {
+            let messages = &Self::table_names(statements).messages;
+            let select =
+                format!("SELECT payload FROM {messages} WHERE {BY_KEY} AND status <> 'done'");
+            let row = key.query::<Self>(select).optional(conn).await?;
+            row.map(|row| row.bytes(0)).transpose()
+        }
+    }
 
-    /// Leases messages that are due, and those whose lease has run out. Commits by itself.
+    /// Leases messages whose lease has run out, then those that are due. Commits by itself.
     fn lease(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         terms: &LeaseTerms<'_>,
-    ) -> impl Future<Output = Result<Vec<LeasedMessage>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
 
-    /// How long until the next message of these consumers is due; `None`: none waits. Zero: one is due now.
+    /// How long until the next message of these consumers is due: zero if one is due now, `None` if none waits.
     fn next_due(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         consumers: &[&str],
-    ) -> impl Future<Output = Result<Option<Duration>, sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<Duration>>> + Send {
+        async move {
+            let select = Query::<Self>::new(format!(
+                "SELECT ({due}) - ({now}) FROM {messages} \
+                 WHERE status = 'pending' AND {of_consumers} ORDER BY next_attempt_at LIMIT 1",
+                due = Self::epoch_microseconds("next_attempt_at"),
+                now = Self::epoch_microseconds(Self::CURRENT_TIME),
+                messages = Self::table_names(statements).messages,
+                of_consumers = of_consumers(1, consumers),
+            ));
+            let select = consumers.iter().copied().fold(select, Query::id);
+            let row = autocommit(conn, statements, select).await?.pop();
+            row.map(|row| row.integer(0).map(Duration::from_micros))
+                .transpose()
+        }
+    }
 
-    /// Removes messages that are done. A lease that was lost to somebody else is left to them. Commits by itself.
+    /// Deletes messages that are done, unless somebody else has taken over their lease. Commits by itself.
     fn remove(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         leases: &[Lease],
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let messages = &Self::table_names(statements).messages;
+            for lease in leases {
+                let delete = Query::<Self>::new(format!(
+                    "DELETE FROM {messages} WHERE id = $1 AND claim_token = $2"
+                ));
+                let delete = delete.integer(lease.row).text(&*lease.token);
+                autocommit(conn, statements, delete).await?;
+            }
+            Ok(())
+        }
+    }
 
     /// Ends a lease: the message is due again after `delay`. Commits by itself.
     fn release(
@@ -57,10 +106,24 @@ pub trait MessageStore: Dialect {
         statements: &Self::Statements,
         lease: &Lease,
         delay: Duration,
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let update = Query::<Self>::new(format!(
+                "UPDATE {messages} SET status = 'pending', next_attempt_at = {due}, \
+                     claimed_at = NULL, claimed_by = NULL, claim_token = NULL \
+                 WHERE id = $1 AND claim_token = $2",
+                messages = Self::table_names(statements).messages,
+                due = Self::now_plus("$3"),
+            ))
+            .integer(lease.row)
+            .text(&*lease.token)
+            .integer(delay.as_micros());
+            autocommit(conn, statements, update).await.map(drop)
+        }
+    }
 }
 
-/// A message that shall wait.
+/// A message to park.
 #[derive(Debug, Clone, Copy)]
 pub struct WaitingMessage<'a> {
     /// Consumer and id.
@@ -93,7 +156,7 @@ pub struct Lease {
     pub token: String,
 }
 
-/// A message in the hands of one worker.
+/// A message leased to one worker.
 #[derive(Debug)]
 pub struct LeasedMessage {
     /// Its lease.
@@ -112,20 +175,118 @@ pub struct LeasedMessage {
     pub is_taken_over: bool,
 }
 
-/// A token for new leases.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(crate) fn new_token() -> String {
-    format!("{:032x}", fastrand::u128(..))
+/// The parts from which each database makes its statement for [`MessageStore::lease`].
+pub(super) struct Leasing<'a> {
+    terms: &'a LeaseTerms<'a>,
+    /// Selects the ids of messages whose lease has run out. Apart from `due`, because each has its own index.
+    pub(super) expired: String,
+    /// Selects the ids of messages that are due.
+    pub(super) due: String,
+    /// The assignments that lease a row.
+    pub(super) set_leased: String,
 }
 
-/// What is left of a time span that a database counts in microseconds.
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-pub(crate) fn remaining(microseconds: i64) -> Duration {
-    Duration::from_micros(u64::try_from(microseconds).unwrap_or(0))
+impl<'a> Leasing<'a> {
+    /// The columns that [`Leasing::read`] expects.
+    pub(super) const COLUMNS: &'static str =
+        "id, claim_token, consumer_name, message_id, source, headers, payload";
+
+    pub(super) fn new<Db: Dialect>(messages: &str, terms: &'a LeaseTerms<'a>) -> Self {
+        let now = Db::CURRENT_TIME;
+        let of_consumers = of_consumers(5, terms.consumers);
+        Self {
+            terms,
+            expired: format!(
+                "SELECT id FROM {messages} WHERE status = 'processing' AND claimed_at < {} \
+                 AND {of_consumers} ORDER BY claimed_at LIMIT $2",
+                Db::now_plus("-$3"),
+            ),
+            due: format!(
+                "SELECT id FROM {messages} WHERE status = 'pending' AND next_attempt_at <= {now} \
+                 AND {of_consumers} ORDER BY next_attempt_at LIMIT $2"
+            ),
+            set_leased: format!(
+                "status = 'processing', claimed_at = {now}, claimed_by = $4, claim_token = $1"
+            ),
+        }
+    }
+
+    pub(super) fn new_token() -> String {
+        format!("{:032x}", fastrand::u128(..))
+    }
+
+    /// Binds a statement made of the parts: `$1` is the token, `$2` how many may join those `leased` so far.
+    pub(super) fn query<Db: Dialect>(
+        &self,
+        text: String,
+        token: &'a str,
+        leased: usize,
+    ) -> Query<'a, Db> {
+        let query = Query::new(text)
+            .text(token)
+            .integer(self.terms.most.saturating_sub(leased))
+            .integer(self.terms.duration.as_micros())
+            .text(self.terms.worker);
+        self.terms.consumers.iter().copied().fold(query, Query::id)
+    }
+
+    pub(super) fn read<Db: Dialect>(
+        row: &Row<Db>,
+        is_taken_over: bool,
+    ) -> sqlx::Result<LeasedMessage> {
+        let payload = Bytes::from(row.bytes(6)?);
+        Ok(LeasedMessage {
+            lease: Lease {
+                row: row.integer(0)?,
+                token: row.text(1)?,
+            },
+            consumer: row.text(2)?,
+            message_id: row.text(3)?,
+            source: row.text(4)?,
+            envelope: Envelope::from_document(&row.text(5)?, payload.clone()),
+            payload,
+            is_taken_over,
+        })
+    }
 }
 
-/// Microseconds, as far as a database counts them.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(crate) fn microseconds(duration: Duration) -> i64 {
-    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
+/// The statement that inserts `values` as a pending message. It replaces only a row that is done.
+pub(super) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> String {
+    let messages = &Db::table_names(statements).messages;
+    let changes = [
+        ("source", "excluded.source"),
+        ("headers", "excluded.headers"),
+        ("payload", "excluded.payload"),
+        ("next_attempt_at", "excluded.next_attempt_at"),
+        ("claimed_at", "NULL"),
+        ("claimed_by", "NULL"),
+        ("claim_token", "NULL"),
+        ("status", "'pending'"),
+    ];
+    let is_done = format!("{messages}.status = 'done'");
+    format!(
+        "INSERT INTO {messages} ({KEY_COLUMNS}, source, headers, payload, next_attempt_at) {values} {}",
+        Db::on_conflict(messages, KEY_COLUMNS, &changes, &is_done)
+    )
+}
+
+/// Runs a statement by itself. Behind a pooler, only a transaction prepares and executes it on the same session.
+pub(super) async fn autocommit<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    query: Query<'_, Db>,
+) -> sqlx::Result<Vec<Row<Db>>> {
+    if !Db::is_behind_pooler(statements) {
+        return query.all(conn).await;
+    }
+    let mut tx = conn.begin().await?;
+    let rows = query.all(&mut tx).await?;
+    tx.commit().await?;
+    Ok(rows)
+}
+
+/// The condition for consumers that are bound from parameter `first` on.
+fn of_consumers(first: usize, consumers: &[&str]) -> String {
+    let parameters = list(first..first + consumers.len(), |n| format!("${n}"));
+    format!("consumer_name IN ({parameters})")
 }

@@ -8,7 +8,7 @@ use super::incoming::Incoming;
 use super::outcome::CallError;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
-use crate::db::{InboxDatabase, sealed::Sealed};
+use crate::db::InboxDatabase;
 use crate::tx::Tx;
 
 /// The future of one call of a handler.
@@ -121,6 +121,9 @@ pub trait HandlerTx: Sized + Sealed {
         call: CallFn<Self>,
     ) -> HandlerFn<Self::Db>;
 }
+
+/// Not exported, so that only [`Tx`] is a [`HandlerTx`].
+pub trait Sealed {}
 
 impl<Db: InboxDatabase> Sealed for Tx<Db> {}
 

@@ -1,110 +1,153 @@
-//! What a database is like, and what of it does not fit.
+//! Checks PostgreSQL's tables and settings at start-up, as a session of the pool sees them.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
-use sqlx::postgres::PgConnection;
-use sqlx::{AssertSqlSafe, Executor as _, Row as _};
+use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
-use super::CONNECTION_CHECK;
-use super::literals::literal;
-use crate::db::{Finding, Requisites};
-use crate::tables::{Tables, quoted};
+use super::dialect::{CHECK_CONNECTION, READ_ONLY, Statements};
+use super::literals::text;
+use super::pooler;
+use crate::db::dialect::{Dialect as _, TableNames};
+use crate::db::driver::run;
+use crate::db::inspect::{
+    BESIDE_PAYLOAD, Finding, Inspection, Requisites, check_columns, required_columns,
+};
+use crate::tables::Tables;
 
-/// Brings settings and role back to what they were when the pool handed the session out.
-///
-/// Only a superuser can have changed the user of its session, and looking users up costs.
-pub(super) fn restore(effective: &Effective) -> String {
-    let user = if effective.is_superuser {
-        "SET SESSION AUTHORIZATION DEFAULT; "
+pub(super) async fn inspect(
+    conn: &mut PgConnection,
+    tables: &Tables,
+    requisites: &Requisites,
+) -> sqlx::Result<Inspection<Postgres>> {
+    pooler::check(conn, requisites.behind_pooler).await?;
+    // One transaction, because behind a pooler what the driver prepares is gone after it.
+    let mut tx = conn.begin().await?;
+    let schema = resolve_schema(&mut tx, tables).await?;
+    let mut findings = check_tables(&mut tx, tables, &schema).await?;
+    let settings = Settings::read(&mut tx).await?;
+    let restore_settings = restore_settings(&mut tx, &settings).await?;
+    // Last, because a refusal aborts the transaction.
+    let (name, value) = CHECK_CONNECTION;
+    let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
+    tx.rollback().await?;
+
+    settings.check(requisites, &mut findings);
+    if requisites.behind_pooler {
+        findings.extend(pooler::cache_finding(conn));
+    }
+    let worker_settings: &[_] = if probe.is_ok() {
+        &[READ_ONLY, CHECK_CONNECTION]
     } else {
-        ""
+        findings.push(Finding::warning(
+            "client_connection_check_interval cannot be set (it needs PostgreSQL 14 on Linux): a statement of a \
+             handler that was timed out keeps its locks until it ends by itself; set statement_timeout",
+        ));
+        &[READ_ONLY]
     };
-    format!(
-        "RESET ALL; {user}{}{}",
-        effective.own_role, effective.own_settings
+    Ok(Inspection {
+        findings,
+        statements: Statements {
+            tables: TableNames::new::<Postgres>(tables, &schema),
+            restore_role: settings.restore_role(),
+            restore_settings,
+            worker_settings,
+            synchronous_commit: settings.synchronous_commit,
+            lock_timeout: settings.lock_timeout,
+            idle_limit: settings.idle_limit,
+            behind_pooler: requisites.behind_pooler,
+        },
+        largest_payload: ((1 << 30) - BESIDE_PAYLOAD, "the largest value of a column"),
+    })
+}
+
+/// The schema that holds the tables: the one asked for, else where the session's search path finds them, else
+/// where the search path would create them.
+async fn resolve_schema(conn: &mut PgConnection, tables: &Tables) -> sqlx::Result<String> {
+    if let Some(schema) = tables.schema_name() {
+        return Ok(schema.to_owned());
+    }
+    let found: Option<String> = sqlx::query_scalar(
+        "SELECT COALESCE((SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE c.oid = to_regclass($1)), current_schema()::text)",
     )
+    .bind(Postgres::quoted(tables.processed_name()))
+    .fetch_one(conn)
+    .await?;
+    Ok(found.unwrap_or_else(|| "public".to_owned()))
 }
 
-/// The settings of a session as the pool hands it out.
-pub(super) struct Effective {
-    pub(super) synchronous_commit: String,
-    pub(super) fsync: String,
-    pub(super) lock_timeout: String,
-    pub(super) idle_limit: Option<Duration>,
-    pub(super) prepared_transactions: i64,
-    pub(super) in_recovery: bool,
-    pub(super) version: i64,
-    pub(super) encoding: String,
-    pub(super) client_encoding: String,
-    pub(super) is_superuser: bool,
-    /// The statement that brings back the role that the application's pool sets on its sessions, or none.
-    pub(super) own_role: String,
-    /// `; SET a = b; ..` for what the application's pool sets on its sessions.
-    pub(super) own_settings: String,
-}
-
-impl Effective {
-    pub(super) async fn read(conn: &mut PgConnection) -> Result<Self, sqlx::Error> {
-        let row = sqlx::query(
-            "SELECT current_setting('synchronous_commit'), current_setting('fsync'), current_setting('lock_timeout'), \
-             (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
-             current_setting('max_prepared_transactions')::bigint, pg_is_in_recovery(), \
-             current_setting('server_version_num')::bigint, current_setting('role'), current_setting('server_encoding'), \
-             (SELECT rolsuper FROM pg_roles WHERE rolname = session_user), current_setting('client_encoding')",
+async fn check_tables(
+    conn: &mut PgConnection,
+    tables: &Tables,
+    schema: &str,
+) -> sqlx::Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for (table, required) in required_columns(tables) {
+        let found = sqlx::query_scalar(
+            "SELECT a.attname::text FROM pg_class c \
+             JOIN pg_namespace n ON n.oid = c.relnamespace \
+             JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
+             WHERE n.nspname = $1 AND c.relname = $2 AND c.relkind IN ('r', 'p')",
         )
-        .fetch_one(&mut *conn)
+        .bind(schema)
+        .bind(table)
+        .fetch_all(&mut *conn)
         .await?;
-        let own: Vec<(String, String)> =
-            sqlx::query_as("SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session' ORDER BY name")
-                .fetch_all(&mut *conn)
-                .await?;
-        let mut own_settings = String::new();
-        for (name, value) in own {
-            if is_list_setting(&name) {
-                // The value is a list of quoted names already.
-                let _ = write!(
-                    own_settings,
-                    "; SET {} = {}",
-                    quoted(&name),
-                    if value.is_empty() { "''" } else { &value }
-                );
-            } else {
-                let _ = write!(
-                    own_settings,
-                    "; SET {} = {}",
-                    setting_name(&name),
-                    literal(&value)
-                );
-            }
-        }
-        let role: String = row.try_get(7)?;
-        let own_role = if role == "none" {
-            "RESET ROLE".to_owned()
-        } else {
-            format!("SET ROLE {}", quoted(&role))
-        };
-        let idle: i64 = row.try_get(3)?;
+        findings.extend(check_columns(table, required, &found));
+    }
+    Ok(findings)
+}
+
+struct Settings {
+    version: i64,
+    encoding: String,
+    client_encoding: String,
+    in_recovery: bool,
+    synchronous_commit: String,
+    fsync: String,
+    prepared_transactions: i64,
+    lock_timeout: String,
+    idle_limit: Option<Duration>,
+    role: String,
+    is_superuser: bool,
+}
+
+impl Settings {
+    async fn read(conn: &mut PgConnection) -> sqlx::Result<Self> {
+        let row = sqlx::query(
+            "SELECT current_setting('server_version_num')::bigint, current_setting('server_encoding'), \
+                 current_setting('client_encoding'), pg_is_in_recovery(), \
+                 current_setting('synchronous_commit'), current_setting('fsync'), \
+                 current_setting('max_prepared_transactions')::bigint, current_setting('lock_timeout'), \
+                 (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
+                 current_setting('role'), (SELECT rolsuper FROM pg_roles WHERE rolname = session_user)",
+        )
+        .fetch_one(conn)
+        .await?;
+        let idle: i64 = row.try_get(8)?;
         Ok(Self {
-            synchronous_commit: row.try_get(0)?,
-            fsync: row.try_get(1)?,
-            lock_timeout: row.try_get(2)?,
-            idle_limit: u64::try_from(idle)
-                .ok()
-                .filter(|ms| *ms > 0)
-                .map(Duration::from_millis),
-            prepared_transactions: row.try_get(4)?,
-            in_recovery: row.try_get(5)?,
-            version: row.try_get(6)?,
-            encoding: row.try_get(8)?,
-            is_superuser: row.try_get(9)?,
-            client_encoding: row.try_get(10)?,
-            own_role,
-            own_settings,
+            version: row.try_get(0)?,
+            encoding: row.try_get(1)?,
+            client_encoding: row.try_get(2)?,
+            in_recovery: row.try_get(3)?,
+            synchronous_commit: row.try_get(4)?,
+            fsync: row.try_get(5)?,
+            prepared_transactions: row.try_get(6)?,
+            lock_timeout: row.try_get(7)?,
+            idle_limit: (idle > 0).then(|| Duration::from_millis(idle.unsigned_abs())),
+            role: row.try_get(9)?,
+            is_superuser: row.try_get(10)?,
         })
     }
 
-    pub(super) fn judge(&self, requisites: &Requisites, findings: &mut Vec<Finding>) {
+    fn restore_role(&self) -> String {
+        match &*self.role {
+            "none" => "RESET ROLE".to_owned(),
+            role => format!("SET ROLE {}", Postgres::quoted(role)),
+        }
+    }
+
+    fn check(&self, requisites: &Requisites, findings: &mut Vec<Finding>) {
         if self.version < 130_000 {
             findings.push(Finding::problem(format!(
                 "the server's version is {}: PostgreSQL 13 or later is needed",
@@ -159,44 +202,31 @@ impl Effective {
             )));
         }
     }
-
-    /// Whether the server can notice a client that left while a statement runs.
-    pub(super) async fn checks_connection(&self, conn: &mut PgConnection) -> bool {
-        if self.version < 140_000 {
-            return false;
-        }
-        let set = format!(
-            "BEGIN; SET LOCAL client_connection_check_interval = '{CONNECTION_CHECK}'; ROLLBACK"
-        );
-        let supported = conn
-            .execute(sqlx::raw_sql(AssertSqlSafe(set)))
-            .await
-            .is_ok();
-        if !supported {
-            // The failed text left the session in an aborted transaction that the driver does not know of.
-            let _ = conn.execute(sqlx::raw_sql("ROLLBACK")).await;
-        }
-        supported
-    }
 }
 
-/// The schema that holds the tables: the one asked for, else where the session's search path finds them, else
-/// where the search path would create them.
-pub(super) async fn resolve_schema(
+/// The statements that reset a session, and repeat what the pool sets on its connections.
+async fn restore_settings(
     conn: &mut PgConnection,
-    tables: &Tables,
-) -> Result<String, sqlx::Error> {
-    if let Some(schema) = tables.schema_name() {
-        return Ok(schema.to_owned());
+    settings: &Settings,
+) -> sqlx::Result<Vec<String>> {
+    let mut restore = vec!["RESET ALL".to_owned()];
+    if settings.is_superuser {
+        // Nobody else can have changed it.
+        restore.push("SET SESSION AUTHORIZATION DEFAULT".to_owned());
     }
-    let found: Option<String> = sqlx::query_scalar(
-        "SELECT COALESCE((SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE c.oid = to_regclass($1)), current_schema()::text)",
+    restore.push(settings.restore_role());
+    let set_by_pool: Vec<(String, String)> = sqlx::query_as(
+        "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session' ORDER BY name",
     )
-    .bind(quoted(tables.processed_name()))
-    .fetch_one(conn)
+    .fetch_all(conn)
     .await?;
-    Ok(found.unwrap_or_else(|| "public".to_owned()))
+    for (name, mut value) in set_by_pool {
+        if !is_list_setting(&name) || value.is_empty() {
+            value = format!("{}", text(&*value));
+        }
+        restore.push(format!("SET {} = {value}", Postgres::quoted(&name)));
+    }
+    Ok(restore)
 }
 
 /// Settings whose value is a list of names, which a quoted literal would turn into one name.
@@ -209,9 +239,4 @@ fn is_list_setting(name: &str) -> bool {
             | "session_preload_libraries"
             | "temp_tablespaces"
     )
-}
-
-/// A setting's name for SET: an extension's has a dot between two names.
-fn setting_name(name: &str) -> String {
-    name.split('.').map(quoted).collect::<Vec<_>>().join(".")
 }

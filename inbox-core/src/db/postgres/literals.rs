@@ -1,68 +1,71 @@
-//! Values in the text of a statement.
+//! Values in the text of a statement, which cannot have parameters when it shares a round trip with others.
 //!
-//! What shares a query with BEGIN or COMMIT cannot have parameters of the protocol. A value stands in its text as it is
-//! where every server and every driver, whatever its settings, reads it as that and nothing else. Any other goes as hex
-//! digits, which the server decodes.
+//! Quotes, backslashes and all that is not printable ASCII are written as hex escapes. So a value is read as data
+//! and nothing else, whatever the session's encoding and settings are.
 
-use crate::db::write_hex;
+use std::fmt::{self, Display, Formatter, Write as _};
 
-/// Whether a value means itself between quotes, also as a quoted element of an array.
-fn is_plain(value: &str) -> bool {
-    let means_itself = |byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\');
-    value.bytes().all(means_itself)
+const fn is_plain(byte: u8) -> bool {
+    matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')
 }
 
-/// Adds a text.
-pub(super) fn write_text(text: &mut String, value: Option<&str>) {
-    match value {
-        None => text.push_str("NULL"),
-        Some(value) if is_plain(value) => text.extend(["'", value, "'"]),
+/// Displays a text, or NULL.
+pub(super) fn text<'a>(value: impl Into<Option<&'a str>>) -> impl Display {
+    let value = value.into();
+    fmt::from_fn(move |f| match value {
+        None => f.write_str("NULL"),
+        Some(value) if value.bytes().all(is_plain) => write!(f, "'{value}'"),
         Some(value) => {
-            text.push_str("pg_catalog.convert_from(pg_catalog.decode('");
-            write_hex(text, value.as_bytes());
-            text.push_str("', 'hex'), 'UTF8')");
+            f.write_str("E'")?;
+            for byte in value.bytes() {
+                if is_plain(byte) {
+                    f.write_char(byte.into())?;
+                } else {
+                    write!(f, "\\x{byte:02x}")?;
+                }
+            }
+            f.write_str("'")
         }
-    }
+    })
 }
 
-/// Adds an array of at least one text; no array at all where every one is NULL.
-pub(super) fn write_texts<'v>(
-    text: &mut String,
-    values: impl Iterator<Item = Option<&'v str>> + Clone,
-) {
-    if values.clone().all(|value| value.is_none()) {
-        text.push_str("NULL");
-        return;
-    }
-    // Between quotes, a setting (`array_nulls`) says whether NULL is a word like others.
-    if values.clone().all(|value| value.is_some_and(is_plain)) {
-        write_array(text, values.flatten(), |text, value| {
-            text.extend(["\"", value, "\""]);
-        });
-        return;
-    }
-    text.push_str("ARRAY[");
-    for value in values {
-        write_text(text, value);
-        text.push(',');
-    }
-    text.pop();
-    text.push_str("]::pg_catalog.text[]");
+/// Displays an array of texts, or NULL if it has none.
+pub(super) fn texts<'a>(values: impl Iterator<Item = Option<&'a str>> + Clone) -> impl Display {
+    fmt::from_fn(move |f| {
+        let needs_no_escape =
+            |value: Option<&str>| value.is_some_and(|value| value.bytes().all(is_plain));
+        if values.clone().all(|value| value.is_none()) {
+            f.write_str("NULL")
+        } else if values.clone().all(needs_no_escape) {
+            plain_array(values.clone().flatten()).fmt(f)
+        } else {
+            f.write_str("ARRAY[")?;
+            write_list(f, values.clone().map(text), "")?;
+            f.write_str("]")
+        }
+    })
 }
 
-/// Adds an array of at least one element, each of which `write` adds in a form that needs no care.
-pub(super) fn write_array<T>(
-    text: &mut String,
-    elements: impl Iterator<Item = T>,
-    write: impl Fn(&mut String, T),
-) {
-    text.push_str("'{");
+/// Displays elements that need no escapes as one literal, which costs the server much less than `ARRAY[..]`.
+pub(super) fn plain_array(elements: impl Iterator<Item: Display> + Clone) -> impl Display {
+    fmt::from_fn(move |f| {
+        f.write_str("'{")?;
+        write_list(f, elements.clone(), "\"")?;
+        f.write_str("}'")
+    })
+}
+
+fn write_list(
+    f: &mut Formatter<'_>,
+    elements: impl Iterator<Item: Display>,
+    quote: &str,
+) -> fmt::Result {
+    let mut separator = "";
     for element in elements {
-        write(text, element);
-        text.push(',');
+        write!(f, "{separator}{quote}{element}{quote}")?;
+        separator = ",";
     }
-    text.pop();
-    text.push_str("}'");
+    Ok(())
 }
 
 /// What hex digits stand for.
@@ -72,13 +75,63 @@ pub(super) fn bytes_of_hex(text: &str) -> Vec<u8> {
     text.as_bytes().chunks(2).map(byte).collect()
 }
 
-/// A setting of the server as a literal, which may hold anything.
-pub(super) fn literal(text: &str) -> String {
-    let quoted = text.replace('\'', "''");
-    if quoted.contains('\\') {
-        // The same whatever standard_conforming_strings says.
-        format!("E'{}'", quoted.replace('\\', "\\\\"))
-    } else {
-        format!("'{quoted}'")
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Any text, with what means something to a parser more often than by chance.
+    const TEXT: &str = r#"(?s)(['"\\{},;$]|--|/\*|\\x2|NULL|E'|[a-f0-9]|.){0,12}"#;
+
+    /// Reads one literal as the server does, and returns the rest. Refuses what a setting could make it read otherwise.
+    fn read(sql: &str) -> (Option<String>, &str) {
+        if let Some(rest) = sql.strip_prefix("NULL") {
+            return (None, rest);
+        }
+        let (prefix, rest) = sql.split_once('\'').unwrap();
+        let (body, rest) = rest.split_once('\'').unwrap();
+        assert!(body.chars().all(|c| matches!(c, ' '..='~')), "{body}");
+        assert_eq!(prefix, if body.contains('\\') { "E" } else { "" });
+        let mut pieces = body.split('\\');
+        let mut bytes = Vec::from(pieces.next().unwrap());
+        for piece in pieces {
+            let (digits, plain) = piece.strip_prefix('x').unwrap().split_at(2);
+            bytes.push(u8::from_str_radix(digits, 16).unwrap());
+            bytes.extend(plain.bytes());
+        }
+        (Some(String::from_utf8(bytes).unwrap()), rest)
+    }
+
+    fn read_array(sql: &str, length: usize) -> Vec<Option<String>> {
+        if let Some(mut rest) = sql.strip_prefix("ARRAY[") {
+            let mut values = Vec::new();
+            while rest != "]" {
+                let (value, after) = read(rest);
+                values.push(value);
+                rest = after.strip_prefix(',').unwrap_or(after);
+            }
+            return values;
+        }
+        let (array, rest) = read(sql);
+        assert!(rest.is_empty() && !sql.contains('\\'), "{sql}");
+        array.map_or(vec![None; length], |array| {
+            let quoted = array.split('"').skip(1).step_by(2);
+            quoted.map(|value| Some(value.to_owned())).collect()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn what_a_message_says_reaches_a_text_as_data_and_changes_nothing_else(
+            values in prop::collection::vec(prop::option::weighted(0.8, TEXT), 1..4),
+        ) {
+            let one = text(values[0].as_deref()).to_string();
+            prop_assert_eq!(read(&one), (values[0].clone(), ""));
+            let all = texts(values.iter().map(Option::as_deref)).to_string();
+            prop_assert_eq!(read_array(&all, values.len()), values);
+        }
     }
 }

@@ -1,31 +1,19 @@
-//! Poolers that give each transaction another session of the server: PgBouncer in transaction mode.
+//! Detects poolers that give each transaction another session of the server, as PgBouncer does in transaction mode.
 
-use sqlx::postgres::PgConnection;
-use sqlx::{
-    AssertSqlSafe, Connection as _, Executor as _, PgPool, Postgres, Row as _, Transaction,
-};
+use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
-use super::{Nonce, PostgresStatements, run};
-use crate::db::Finding;
+use crate::db::driver::{one_row, run};
+use crate::db::inspect::Finding;
 
-/// How often a session that was there before is looked for.
-const LOOKS: usize = 10;
+/// How many transactions may pass before one gets a session that was seen before.
+const TRIES: usize = 10;
 
-/// What becomes of a session when a transaction ends.
-enum Afterwards {
-    /// It is still there, with its settings.
-    Kept,
-    /// Its settings are gone, or it is another one.
-    Gone,
-}
-
-/// An error unless the connection has the kind of session that the configuration says: what comes next may work by
-/// accident, or fail for a reason that says nothing.
-pub(super) async fn check(conn: &mut PgConnection, behind_pooler: bool) -> Result<(), sqlx::Error> {
-    let wrong = match (afterwards(conn).await?, behind_pooler) {
-        (Afterwards::Kept, false) | (Afterwards::Gone, true) => return Ok(()),
-        (Afterwards::Gone, false) => Finding::SHARED_SESSIONS,
-        (Afterwards::Kept, true) => {
+/// Fails unless the connection is of the kind that was configured: all else would work by accident, or fail obscurely.
+pub(super) async fn check(conn: &mut PgConnection, behind_pooler: bool) -> sqlx::Result<()> {
+    let wrong = match (keeps_settings(conn).await?, behind_pooler) {
+        (true, false) | (false, true) => return Ok(()),
+        (false, false) => Finding::SHARED_SESSIONS,
+        (true, true) => {
             "behind_transaction_pooler(): what one transaction set is still there in the next. If a pooler in \
              transaction mode stands between, it must reset its sessions (PgBouncer: server_reset_query = DISCARD ALL \
              and server_reset_query_always = 1); if not, remove it"
@@ -34,7 +22,7 @@ pub(super) async fn check(conn: &mut PgConnection, behind_pooler: bool) -> Resul
     Err(sqlx::Error::Configuration(wrong.into()))
 }
 
-/// What is wrong with the connection after it had a statement to prepare.
+/// Finds a statement cache, on a connection that has run a statement with parameters.
 pub(super) fn cache_finding(conn: &PgConnection) -> Option<Finding> {
     (conn.cached_statements_size() > 0).then(|| {
         Finding::problem(
@@ -44,34 +32,28 @@ pub(super) fn cache_finding(conn: &PgConnection) -> Option<Finding> {
     })
 }
 
-async fn afterwards(conn: &mut PgConnection) -> Result<Afterwards, sqlx::Error> {
-    let nonce = Nonce::new();
-    // One message to the server, and so a transaction. Without parameters, for those would take two.
-    let look = format!(
-        "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_backend_pid(), \
-         pg_catalog.current_setting('inbox.session', true)); SET inbox.session = '{}'",
-        nonce.as_str()
+/// Whether a session of the server still has a setting when a later transaction gets it.
+async fn keeps_settings(conn: &mut PgConnection) -> sqlx::Result<bool> {
+    let value = fastrand::u64(..);
+    let probe = format!(
+        "SELECT pg_backend_pid(), (current_setting('inbox.session', true) = '{value}')::int; \
+         SET inbox.session = '{value}'"
     );
-    let mut seen = Vec::with_capacity(LOOKS);
-    for _ in 0..LOOKS {
-        let told = answer(conn, look.clone()).await?;
-        let (session, setting) = told.split_once(' ').unwrap_or((&told, ""));
-        if !seen.iter().any(|seen| seen == session) {
-            seen.push(session.to_owned());
-            continue;
+    let mut seen = Vec::<i64>::new();
+    for _ in 0..TRIES {
+        let row = one_row::<Postgres>(conn, &probe).await?;
+        let session = row.integer(0)?;
+        if seen.contains(&session) {
+            run::<Postgres>(conn, "RESET inbox.session").await?;
+            return row.flag(1);
         }
-        if setting != nonce.as_str() {
-            return Ok(Afterwards::Gone);
-        }
-        run(conn, "RESET inbox.session").await?;
-        return Ok(Afterwards::Kept);
+        seen.push(session);
     }
-    Ok(Afterwards::Gone)
+    Ok(false)
 }
 
-/// Whether another connection gets a session that one has had, or takes it away.
-pub(super) async fn share_sessions(pool: &PgPool) -> Result<bool, sqlx::Error> {
-    const SESSION: &str = "SELECT pg_catalog.pg_backend_pid()::text";
+/// Whether one connection gets the session of another, or loses its own.
+pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
     if pool.options().get_max_connections() < 2 {
         return Ok(false);
     }
@@ -80,14 +62,14 @@ pub(super) async fn share_sessions(pool: &PgPool) -> Result<bool, sqlx::Error> {
     let Ok(mut other) = pool.acquire().await else {
         return Ok(false);
     };
-    let own = answer(&mut one, SESSION.to_owned()).await?;
+    let own = session_of(&mut one).await?;
     // More than once, for a pooler that gives its sessions out in turn.
     for _ in 0..3 {
         let mut holding = other.begin().await?;
-        let held = answer(&mut holding, SESSION.to_owned()).await?;
-        let after = answer(&mut one, SESSION.to_owned()).await?;
+        let held = session_of(&mut holding).await?;
+        let after = session_of(&mut one).await?;
         holding.rollback().await?;
-        let later = answer(&mut one, SESSION.to_owned()).await?;
+        let later = session_of(&mut one).await?;
         if held == own || after != own || later != own {
             return Ok(true);
         }
@@ -95,43 +77,7 @@ pub(super) async fn share_sessions(pool: &PgPool) -> Result<bool, sqlx::Error> {
     Ok(false)
 }
 
-/// A connection for a statement of ours that needs no transaction. With parameters it takes two messages to the server,
-/// and behind a pooler only a transaction brings both to the same session.
-pub(super) enum OneSession<'c> {
-    Own(&'c mut PgConnection),
-    Borrowed(Transaction<'c, Postgres>),
-}
-
-impl<'c> OneSession<'c> {
-    pub(super) async fn of(
-        conn: &'c mut PgConnection,
-        statements: &PostgresStatements,
-    ) -> Result<Self, sqlx::Error> {
-        Ok(if statements.behind_pooler {
-            Self::Borrowed(conn.begin().await?)
-        } else {
-            Self::Own(conn)
-        })
-    }
-
-    pub(super) fn get(&mut self) -> &mut PgConnection {
-        match self {
-            Self::Own(conn) => conn,
-            Self::Borrowed(tx) => tx,
-        }
-    }
-
-    pub(super) async fn end(self) -> Result<(), sqlx::Error> {
-        match self {
-            Self::Own(_) => Ok(()),
-            Self::Borrowed(tx) => tx.commit().await,
-        }
-    }
-}
-
-/// The one text that a query answers.
-async fn answer(conn: &mut PgConnection, text: String) -> Result<String, sqlx::Error> {
-    conn.fetch_one(sqlx::raw_sql(AssertSqlSafe(text)))
-        .await?
-        .try_get(0)
+async fn session_of(conn: &mut PgConnection) -> sqlx::Result<i64> {
+    let row = one_row::<Postgres>(conn, "SELECT pg_backend_pid()").await?;
+    row.integer(0)
 }

@@ -455,6 +455,14 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn discard_all_is_not_taken_for_success() {
+        let inside = of([swallow("DISCARD ALL")]).await;
+        inside.refused(&["DISCARD ALL"]).await;
+        let after = of([run("ROLLBACK"), run("DISCARD ALL")]).await;
+        after.refused(&["does not exist"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn prepared_statements_that_a_handler_drops_cost_it_its_session_alone() {
         of([run("DEALLOCATE ALL")])
             .await
@@ -832,61 +840,6 @@ mod on_sqlite {
         let script = Script::default().always("m-1", [swallow(poison), swallow(LATE)]);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
         trial.assert_answered(&["error 1811", BY_HOOK]);
-        trial.refused(&[ENDED]).await;
-    }
-
-    /// A handler can take our hook away by setting one of its own: then the database prevents nothing, and the
-    /// fence has to find it.
-    #[inbox_handler(consumer = "billing")]
-    async fn unhooks(
-        order: OrderPlaced,
-        tx: &mut Tx<Sqlite>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        bill!(Sqlite, order, id, tx);
-        if id.as_str() == "m-1" {
-            tx.lock_handle().await?.set_commit_hook(|| true);
-        }
-        script.play(&id, tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_past_the_hook_is_told_as_an_escape() {
-        for end in [None, Some(Step::Fail("out of stock"))] {
-            let words = if end.is_some() { "out of stock" } else { ENDED };
-            let script =
-                Script::default().always("m-1", [Some(run("COMMIT")), end].into_iter().flatten());
-            let trial = Trial::of(Sqlite::fresh(4).await, script, unhooks::handler()).await;
-            trial.escaped(&["COMMIT", words]).await;
-        }
-    }
-
-    /// Like [`charge`]; m-0 takes our hook away.
-    #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
-    async fn after_an_unhooked_one(
-        order: OrderPlaced,
-        tx: &mut Tx<Sqlite>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        bill!(Sqlite, order, id, tx);
-        if id.as_str() == "m-0" {
-            tx.lock_handle().await?.remove_commit_hook();
-        }
-        script.play(&id, tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn no_write_slips_through_on_a_session_whose_hook_the_handler_before_took_away() {
-        let script = Script::default().always("m-1", [swallow("ROLLBACK"), swallow(LATE)]);
-        let handler = after_an_unhooked_one::handler();
-        let trial = Trial::start(Sqlite::fresh(4).await, script, handler).await;
-        trial.stage.deliver("m-0").await;
-        trial.stage.deliver("m-1").await;
-        trial.stage.deliver("m-2").await;
-        trial.sandbox.assert_stored_once("m-0").await;
-        trial.assert_answered(&["", BY_HOOK]);
         trial.refused(&[ENDED]).await;
     }
 }

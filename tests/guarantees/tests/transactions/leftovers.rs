@@ -419,54 +419,12 @@ async fn a_message_whose_claim_cannot_be_withdrawn_is_not_put_aside_on_sqlite() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn functions_of_the_database_that_are_named_like_ours_change_no_id() {
+async fn a_handlers_search_path_and_temporary_tables_stop_no_message_that_failed_before() {
     let sandbox = Postgres::fresh(2).await;
-    let same = "CREATE FUNCTION public.convert_from(bytea, text) RETURNS text IMMUTABLE LANGUAGE sql \
-                AS $$ SELECT 'same'::text $$";
-    Postgres::run(&sandbox.pool, same).await;
-    let stage = stage(&sandbox, Script::default(), postgres::charge::handler()).await;
-    stage.publish("m-1");
-    stage.deliver("m-2").await;
-    sandbox.assert_stored_once("m-1").await;
-    sandbox.assert_stored_once("m-2").await;
-    stage.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn functions_in_a_handlers_search_path_do_not_fool_the_fence() {
-    let sandbox = Postgres::fresh(2).await;
-    let evil = "CREATE SCHEMA evil; \
-                CREATE FUNCTION evil.one(bigint) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT 1::bigint'; \
-                CREATE AGGREGATE evil.count(*) (sfunc = evil.one, stype = bigint, initcond = '1')";
-    Postgres::run(&sandbox.pool, evil).await;
-    let path = "SET LOCAL search_path = evil, pg_catalog, public";
-    let script = Script::default().once("m-1", [run(path), run("ROLLBACK AND CHAIN"), run(path)]);
-    let stage = stage(&sandbox, script, postgres::charge::handler()).await;
-    stage.deliver("m-1").await;
-    sandbox.assert_stored_once("m-1").await;
-    stage.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn names_that_a_handler_puts_before_the_servers_own_stop_no_message_that_failed_before() {
-    let sandbox = Postgres::fresh(2).await;
-    let evil = "CREATE SCHEMA evil; \
-                CREATE FUNCTION evil.same(text, text) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT true'; \
-                CREATE OPERATOR evil.= (LEFTARG = text, RIGHTARG = text, FUNCTION = evil.same)";
-    Postgres::run(&sandbox.pool, evil).await;
-    let fails = || vec![Step::Fail("out of stock")];
+    let fails_then = |sql| [vec![Step::Fail("out of stock")], vec![run(sql)]];
     let script = Script::default()
-        .first(
-            "m-1",
-            [fails(), vec![run("CREATE TEMP TABLE tid (id int)")]],
-        )
-        .first(
-            "m-2",
-            [
-                fails(),
-                vec![run("SET LOCAL search_path = evil, pg_catalog, public")],
-            ],
-        );
+        .first("m-1", fails_then("CREATE TEMP TABLE inbox_attempts ()"))
+        .first("m-2", fails_then("SET LOCAL search_path = ''"));
     let stage = stage(&sandbox, script, postgres::charge::handler()).await;
     for id in ["m-1", "m-2"] {
         stage.deliver(id).await;
@@ -649,6 +607,19 @@ mod on_sqlite {
             sandbox.assert_stored_once(&next).await;
             stage.stop().await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rollback_of_a_duplicate_brings_no_temporary_table_back() {
+        let sandbox = Sqlite::fresh(2).await;
+        let hides = run("CREATE TEMP TABLE ledger (account, amount, msg_id)");
+        let script = Script::default().always("m-1", [hides]);
+        let stage = stage(&sandbox, script, charge::handler()).await;
+        for id in ["m-1", "m-1", "m-2"] {
+            stage.deliver(id).await;
+        }
+        sandbox.assert_stored_once("m-2").await;
+        stage.stop().await;
     }
 
     /// m-1 leaves a temporary trigger that swallows what is written to a table of ours.

@@ -99,10 +99,10 @@ impl Scene {
         }
     }
 
-    /// What was asked until everything is acked and the worker idle, but for the tidying of its session, which is the last.
+    /// What was asked until everything is acked and the worker idle, but for the clean-up of its session, which is the last.
     async fn asked(&self) -> Vec<RoundTrip> {
         all_acked(&self.broker).await;
-        eventually("the worker has tidied its session", || async {
+        eventually("the worker has cleaned up its session", || async {
             let trips = self.trips.seen();
             trips
                 .last()
@@ -111,7 +111,7 @@ impl Scene {
         .await;
         let mut trips = self.trips.take();
         // Advisory locks are freed here and by each claim.
-        assert_eq!(trips.pop().unwrap().statements, TIDY);
+        assert_eq!(trips.pop().unwrap().statements, CLEAN_UP);
         trips
     }
 
@@ -128,9 +128,7 @@ impl Scene {
         })
         .await;
         eventually("the first one is in its handler", || async {
-            let sql = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
-                       AND state = 'idle in transaction'";
-            Postgres::number(&self.sandbox.pool, sql).await == 1
+            self.trips.seen().iter().any(|trip| trip.says(&gate))
         })
         .await;
         let _ = self.trips.take();
@@ -161,24 +159,24 @@ fn statements(trips: &[RoundTrip]) -> Vec<usize> {
 }
 
 /// What an idle worker takes back of what a handler may have left on its session.
-const TIDY: usize = 8;
+const CLEAN_UP: usize = 8;
 /// BEGIN and two time limits, the claim, and what is known of its message.
-const CLAIM_WHEN_TIDY: usize = 5;
+const CLAIM_WHEN_CLEAN: usize = 5;
 /// The same behind another message, whose leftovers are taken back first.
 const CLAIM: usize = 10;
 /// The lock timeout of several claims ends in a statement of its own, and so do two settings that one claim makes itself.
 const CLAIMS: usize = 13;
 /// Role, fence, COMMIT.
-const SEAL: usize = 3;
+const COMMIT: usize = 3;
 /// Each of the handler's own.
 const OWN: usize = 1;
 
-/// How many messages a claim, or a seal, of several is for.
+/// How many messages a claim, or a commit, of several is for.
 fn members(trip: &RoundTrip, of: &str) -> usize {
     let text = trip.asked.concat();
     let several = text.split_once(&format!("EXECUTE inbox_{of}_many_"));
     several.map_or(1, |(_, parameters)| {
-        // The first array of a seal holds places, which have commas of their own.
+        // The first array of a commit holds places, which have commas of their own.
         let array = parameters.split('}').next().unwrap();
         array.matches('"').count() / 2
     })
@@ -192,7 +190,7 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_eight_statements
         let trips = scene.asked().await;
         assert_eq!(
             statements(&trips),
-            [CLAIM_WHEN_TIDY, OWN, OWN, SEAL],
+            [CLAIM_WHEN_CLEAN, OWN, OWN, COMMIT],
             "{}",
             listed(&trips)
         );
@@ -204,9 +202,9 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_eight_statements
 async fn a_message_under_backlog_costs_one_round_trip_and_thirteen_statements() {
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
-    let mut expected = [OWN, OWN, SEAL + CLAIM].repeat(51);
+    let mut expected = [OWN, OWN, COMMIT + CLAIM].repeat(51);
     // Nothing follows on the last one.
-    expected[51 * 3 - 1] = SEAL;
+    expected[51 * 3 - 1] = COMMIT;
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(52).await;
 }
@@ -218,9 +216,9 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
     let _ = scene.under_backlog(warm).await;
     let trips = scene.under_backlog(ids(200)).await;
-    let seals = trips.iter().filter(|trip| trip.says("COMMIT")).count();
+    let commits = trips.iter().filter(|trip| trip.says("COMMIT")).count();
     let mut largest = 0;
-    let mut sealed = 0;
+    let mut committed = 0;
     let mut of_handlers = 0;
     for trip in &trips {
         if !trip.says("COMMIT") {
@@ -235,17 +233,17 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
             () if trip.says("EXECUTE inbox_claim_") => CLAIM,
             () => 0,
         };
-        assert_eq!(trip.statements, SEAL + claims, "{}", listed(&trips));
+        assert_eq!(trip.statements, COMMIT + claims, "{}", listed(&trips));
         assert_eq!(
             claims == 0,
-            sealed + 1 == seals,
+            committed + 1 == commits,
             "only the last has nothing behind it"
         );
         largest = largest.max(messages);
-        sealed += 1;
+        committed += 1;
         of_handlers = 0;
     }
-    assert_eq!(trips.len(), 201 * 2 + seals);
+    assert_eq!(trips.len(), 201 * 2 + commits);
     assert!(largest > 1, "nothing was shared: {}", listed(&trips));
     scene.end(202 + 33).await;
 }
@@ -261,13 +259,13 @@ async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
         // The claim; what is there, and ROLLBACK.
         assert_eq!(
             statements(&trips),
-            [CLAIM_WHEN_TIDY, 2],
+            [CLAIM_WHEN_CLEAN, 2],
             "{}",
             listed(&trips)
         );
     }
     let trips = scene.under_backlog(ids(10)).await;
-    let mut expected = vec![OWN, OWN, SEAL + CLAIM];
+    let mut expected = vec![OWN, OWN, COMMIT + CLAIM];
     expected.extend([2 + CLAIM].repeat(9));
     expected.push(2);
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
@@ -280,7 +278,7 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
     scene.publish(ids(64));
     scene.asked().await;
     let trips = scene.under_backlog(ids(64)).await;
-    let dismissed = trips.iter().filter(|trip| trip.says("ROLLBACK")).count();
+    let skipped = trips.iter().filter(|trip| trip.says("ROLLBACK")).count();
     let claims: Vec<usize> = trips
         .iter()
         .filter(|trip| trip.says("EXECUTE inbox_claim_"))
@@ -290,8 +288,8 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
     let claimed = claims.iter().sum::<usize>();
     assert!((49..=64).contains(&claimed), "{}", listed(&trips));
     assert!(claims.iter().any(|members| *members > 1), "{claims:?}");
-    assert!(dismissed >= claims.len() - 1, "{}", listed(&trips));
-    // The new message's two statements, its seal (with a question for the duplicates beside it), and the rest.
+    assert!(skipped >= claims.len() - 1, "{}", listed(&trips));
+    // The new message's two statements, its commit (with a question for the duplicates beside it), and the rest.
     assert!(trips.len() <= 3 + 1 + claims.len(), "{}", listed(&trips));
     scene.end(66).await;
 }
@@ -394,8 +392,8 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
     let mut trips = scene.asked().await;
     // The driver may be new to the handler's statements on the pool's other connection.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
-    // The pool's look again, a tidy session; with the claim come three PREPAREs and the COMMIT of what was tidied.
-    let expected = [0, TIDY, 4 + CLAIM_WHEN_TIDY, OWN, OWN, SEAL];
+    // The pool's look again, a clean session; with the claim come three PREPAREs and the end of an empty transaction.
+    let expected = [0, 10, 4 + CLAIM_WHEN_CLEAN, OWN, OWN, COMMIT];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(2).await;
 }

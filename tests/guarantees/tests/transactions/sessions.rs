@@ -220,13 +220,13 @@ mod on_postgres {
         looks
     }
 
-    /// Waits until the worker with this session, which has nothing else to do, has tidied it.
-    async fn tidied(sandbox: &Sandbox<Postgres>, pid: &str) {
+    /// Waits until the worker with this session, which has nothing else to do, has cleaned it up.
+    async fn cleaned_up(sandbox: &Sandbox<Postgres>, pid: &str) {
         let sql = format!(
             "SELECT count(*) FROM pg_stat_activity \
              WHERE pid = {pid} AND state = 'idle' AND query LIKE '%DISCARD TEMP'"
         );
-        eventually("the session is tidy", || async {
+        eventually("the session is clean", || async {
             Postgres::number(&sandbox.pool, &sql).await == 1
         })
         .await;
@@ -260,7 +260,7 @@ mod on_postgres {
                 stage.script.answers(id)
             );
             if id == "m-5" {
-                tidied(sandbox, &stage.script.answers("m-1")[0]).await;
+                cleaned_up(sandbox, &stage.script.answers("m-1")[0]).await;
             }
         }
         let first = stage.script.answers("m-1");
@@ -314,7 +314,7 @@ mod on_postgres {
         for id in &ids {
             stage.deliver(id).await;
             let session = stage.script.answers(id)[0].clone();
-            tidied(&sandbox, &session).await;
+            cleaned_up(&sandbox, &session).await;
             sessions.insert(session);
         }
         assert_eq!(sessions.len(), 1);
@@ -417,7 +417,7 @@ mod on_postgres {
             .unwrap();
         assert!(other, "still locked by the worker");
         stage.deliver("m-3").await;
-        tidied(&sandbox, &stage.script.answers("m-3")[0]).await;
+        cleaned_up(&sandbox, &stage.script.answers("m-3")[0]).await;
         let other: bool = sqlx::query_scalar("SELECT pg_try_advisory_lock(8)")
             .fetch_one(&sandbox.pool)
             .await

@@ -1,0 +1,67 @@
+//! The trait that sums up what a database must be able to do.
+
+use sqlx::Pool;
+
+use super::commit::Committing;
+use super::dead_letters::DeadLetterStore;
+use super::errors::ErrorClass;
+use super::inspect::{Inspection, Requisites};
+use super::isolation::Isolation;
+use super::migrate::MigrationError;
+use super::retention::Retention;
+use super::stored::MessageStore;
+use crate::tables::Tables;
+
+/// A database that can hold an inbox.
+///
+/// The runtime decides the order of the steps, the database their statements. All times come from the database's
+/// clock. The trait is sealed, because a wrong implementation would break the guarantee.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot hold an inbox",
+    label = "not an inbox database",
+    note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)"
+)]
+pub trait InboxDatabase: Committing + MessageStore + DeadLetterStore + Retention {
+    /// How many workers may write at once, where the database itself is the limit.
+    const MAX_CONCURRENCY: Option<usize>;
+
+    /// Whether a commit can be answered before it is durable and be flushed later.
+    const COMMITS_ASYNCHRONOUSLY: bool;
+
+    /// The isolation levels that it has.
+    const ISOLATION_LEVELS: &'static [Isolation];
+
+    /// Creates or upgrades the tables, under a ledger of our own.
+    fn migrate(
+        conn: &mut Self::Connection,
+        tables: &Tables,
+    ) -> impl Future<Output = Result<(), MigrationError>> + Send;
+
+    /// Looks at the database as a session of the pool sees it: finds the tables, reads the effective settings,
+    /// and reports what would break the guarantee.
+    fn inspect(
+        conn: &mut Self::Connection,
+        tables: &Tables,
+        requisites: &Requisites,
+    ) -> impl Future<Output = sqlx::Result<Inspection<Self>>> + Send;
+
+    /// Whether connections of this pool are seen to share sessions of the server, as they do behind a pooler in
+    /// transaction mode. What is not seen may still be so.
+    #[must_use]
+    fn share_sessions(_pool: &Pool<Self>) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        std::future::ready(Ok(false))
+    }
+
+    /// Whether this error in answer to COMMIT proves that the transaction was rolled back. If not, nobody
+    /// knows what became of it.
+    fn is_known_rollback(error: &sqlx::Error) -> bool;
+
+    /// What kind of error this is, by its code and never by its text.
+    fn classify(error: &sqlx::Error) -> ErrorClass;
+
+    /// The highest number of connections that the pool opens.
+    #[must_use]
+    fn pool_size(pool: &Pool<Self>) -> usize {
+        usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX)
+    }
+}

@@ -1,0 +1,100 @@
+//! The few places in which the databases spell the same SQL differently.
+
+use std::fmt;
+
+use super::driver::Driver;
+use crate::tables::Tables;
+
+/// How a database spells the SQL that all of them share.
+pub trait Dialect: Driver {
+    /// What statements are made from: the table names and settings that were resolved at start-up.
+    type Statements: fmt::Debug + Send + Sync + 'static;
+
+    /// The current time, in UTC.
+    const CURRENT_TIME: &str;
+
+    /// The function that returns the larger of two numbers.
+    const GREATEST: &str = "GREATEST";
+
+    /// What locks the rows of a SELECT.
+    const FOR_UPDATE: &str = "FOR UPDATE";
+
+    /// Whether an INSERT can have RETURNING.
+    const HAS_RETURNING: bool = true;
+
+    /// The names of the tables.
+    fn table_names(statements: &Self::Statements) -> &TableNames;
+
+    /// Whether a pooler may give each transaction another session of the server.
+    fn is_behind_pooler(_statements: &Self::Statements) -> bool {
+        false
+    }
+
+    /// The current time plus so many microseconds.
+    fn now_plus(microseconds: &str) -> String;
+
+    /// A time as microseconds since 1970.
+    fn epoch_microseconds(time: &str) -> String;
+
+    /// Quotes a name.
+    #[must_use]
+    fn quoted(name: &str) -> String {
+        format!("\"{}\"", name.replace('"', "\"\""))
+    }
+
+    /// The end of an INSERT into `table` that makes `changes` to the row with the same `key`, if it meets `condition`.
+    ///
+    /// A change is a column and its value; `excluded.COLUMN` is what was to be inserted. MySQL makes them one by one,
+    /// so the column of the condition comes last.
+    #[must_use]
+    fn on_conflict(_table: &str, key: &str, changes: &[(&str, &str)], condition: &str) -> String {
+        let changes = list(changes, |(column, value)| format!("{column} = {value}"));
+        format!("ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {condition}")
+    }
+}
+
+/// The tables, quoted and with their schema, so that no setting of a session can redirect a statement.
+#[derive(Debug)]
+pub struct TableNames {
+    pub(super) processed: String,
+    pub(super) attempts: String,
+    pub(super) dead_letters: String,
+    pub(super) messages: String,
+}
+
+impl TableNames {
+    pub(super) fn new<Db: Dialect>(tables: &Tables, schema: &str) -> Self {
+        let qualified = |name| format!("{}.{}", Db::quoted(schema), Db::quoted(name));
+        Self {
+            processed: qualified(tables.processed_name()),
+            attempts: qualified(tables.attempts_name()),
+            dead_letters: qualified(tables.dead_letters_name()),
+            messages: qualified(tables.messages_name()),
+        }
+    }
+}
+
+/// Joins with commas. SQL has no empty lists, so that one is `NULL`, which equals nothing.
+pub(super) fn list<T>(
+    items: impl IntoIterator<Item = T>,
+    write: impl FnMut(T) -> String,
+) -> String {
+    let items: Vec<_> = items.into_iter().map(write).collect();
+    if items.is_empty() {
+        "NULL".to_owned()
+    } else {
+        items.join(", ")
+    }
+}
+
+/// Displays bytes as hex digits.
+pub(super) struct Hex<'a>(pub(super) &'a [u8]);
+
+impl fmt::Display for Hex<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        digits
+            .filter_map(|digit| char::from_digit(digit.into(), 16))
+            .try_for_each(|digit| fmt::Write::write_char(f, digit))
+    }
+}

@@ -1,0 +1,105 @@
+//! The fence on MariaDB and MySQL: the claims carry our transaction's number, and `XA END` accepts its name.
+
+use sqlx::{MySql, MySqlConnection};
+
+use super::dialect::{Statements, binary};
+use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
+use super::session::{State, Xid};
+use crate::db::attempts;
+use crate::db::claim::{ClaimKey, Claims, NextClaimed};
+use crate::db::commit::{CommitOutcome, Committing, Done};
+use crate::db::dialect::list;
+use crate::db::driver::{Answers, run, uneven_depth};
+
+impl Committing for MySql {
+    async fn fence_and_commit(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+        _next: Option<&Claims<'_>>,
+    ) -> (CommitOutcome, NextClaimed) {
+        state.committing = None;
+        let Some(xid) = state.transaction else {
+            return (CommitOutcome::Gone, None);
+        };
+        if let Err(outcome) = fence(conn, statements, xid, done.keys).await {
+            return (outcome, None);
+        }
+        for key in done.keys_with_failures() {
+            if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {
+                return (CommitOutcome::Failed(error), None);
+            }
+        }
+        state.committing = Some(xid);
+        let outcome = commit(conn, statements, xid).await;
+        if matches!(outcome, CommitOutcome::Committed) {
+            state.transaction = None;
+        }
+        (outcome, None)
+    }
+
+    fn may_have_committed(state: &State) -> bool {
+        state.committing.is_some()
+    }
+}
+
+async fn fence(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    xid: Xid,
+    keys: &[ClaimKey<'_>],
+) -> Result<(), CommitOutcome> {
+    let count = format!(
+        "SELECT CONCAT('fenced ', COUNT(*)) FROM {processed} \
+         WHERE message_id IN ({ids}) AND consumer_name = {consumer} AND claim_nonce = {nonce}",
+        processed = statements.tables.processed,
+        ids = list(keys, |key| binary(key.message_id)),
+        consumer = binary(keys.first().map_or("", |key| key.consumer)),
+        nonce = xid.0,
+    );
+    let rows = Answers::<MySql>::to(conn, count).await.into_rows();
+    // A query that the handler dropped half-way can leave its answer in place of ours.
+    let row = rows.map_err(fence_failed)?.pop();
+    let count = row.and_then(|row| row.text(0).ok()?.strip_prefix("fenced ")?.parse().ok());
+    let count: usize = count.ok_or(CommitOutcome::Garbled)?;
+    // Only after an answer: until then the rollback of a dropped savepoint may be under way.
+    if let Some(depth) = uneven_depth::<MySql>(conn) {
+        return Err(CommitOutcome::Uneven(depth));
+    }
+    if count == keys.len() {
+        return Ok(());
+    }
+    // XA END tells a transaction that the server rolled back from one whose claims were deleted.
+    let ended = run::<MySql>(conn, format!("XA END {xid}")).await;
+    Err(ended.map_or_else(fence_failed, |()| CommitOutcome::Gone))
+}
+
+async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -> CommitOutcome {
+    // No time limit may cut a COMMIT short. MySQL has none that could.
+    let no_limit = if statements.flavour.is_mariadb {
+        "SET SESSION max_statement_time = 0"
+    } else {
+        "DO 0"
+    };
+    let text = format!("{no_limit}; XA END {xid}; XA COMMIT {xid} ONE PHASE");
+    let answers = Answers::<MySql>::to(conn, text).await;
+    match (answers.completed, answers.error) {
+        (3, None) => CommitOutcome::Committed,
+        (_, None) => CommitOutcome::Garbled,
+        // Without a word from the server, it may have run the whole text.
+        (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
+        (0, Some(error)) => CommitOutcome::Failed(error),
+        (1, Some(error)) => fence_failed(error),
+        (_, Some(error)) if is_known_rollback(&error) => CommitOutcome::Refused(error),
+        (_, Some(error)) => CommitOutcome::Unknown(error),
+    }
+}
+
+fn fence_failed(error: sqlx::Error) -> CommitOutcome {
+    match number(&error) {
+        Some(ER_XAER_NOTA) => CommitOutcome::Gone,
+        _ if is_aborted(&error) => CommitOutcome::Aborted,
+        _ => CommitOutcome::Unproven(error),
+    }
+}

@@ -1,0 +1,60 @@
+//! PostgreSQL's spelling, and what start-up learned about the pool's sessions.
+
+use std::time::Duration;
+
+use sqlx::Postgres;
+
+use crate::db::dialect::{Dialect, TableNames};
+
+/// The tables, and a session as the pool hands it out.
+#[derive(Debug)]
+pub struct Statements {
+    pub(super) tables: TableNames,
+    /// Brings back the pool's role.
+    pub(super) restore_role: String,
+    /// Bring back the pool's settings and role.
+    pub(super) restore_settings: Vec<String>,
+    /// What a worker's session has on top of those: [`READ_ONLY`] and, where it exists, [`CHECK_CONNECTION`].
+    pub(super) worker_settings: &'static [Setting],
+    pub(super) synchronous_commit: String,
+    pub(super) lock_timeout: String,
+    /// The server's own limit on idle transactions.
+    pub(super) idle_limit: Option<Duration>,
+    pub(super) behind_pooler: bool,
+}
+
+/// A name and a value.
+pub(super) type Setting = (&'static str, &'static str);
+
+/// Only our BEGIN says READ WRITE, so a handler that has ended our transaction can write no more.
+pub(super) const READ_ONLY: Setting = ("default_transaction_read_only", "on");
+
+/// Makes the server end a running statement when we close its connection.
+pub(super) const CHECK_CONNECTION: Setting = ("client_connection_check_interval", "500");
+
+impl Dialect for Postgres {
+    type Statements = Statements;
+
+    const CURRENT_TIME: &str = "now()";
+
+    fn table_names(statements: &Statements) -> &TableNames {
+        &statements.tables
+    }
+
+    fn is_behind_pooler(statements: &Statements) -> bool {
+        statements.behind_pooler
+    }
+
+    fn now_plus(microseconds: &str) -> String {
+        format!("now() + {microseconds} * interval '1 microsecond'")
+    }
+
+    fn epoch_microseconds(time: &str) -> String {
+        format!("(extract(epoch FROM {time}) * 1000000)::bigint")
+    }
+}
+
+/// A time limit as a setting: at least 1, because 0 means "no limit".
+pub(super) fn milliseconds(limit: Duration) -> i32 {
+    i32::try_from(limit.as_millis()).unwrap_or(i32::MAX).max(1)
+}

@@ -1,0 +1,20 @@
+//! Creates or upgrades the tables on PostgreSQL.
+
+use sqlx::{PgConnection, Postgres};
+
+use crate::db::migrate::{Files, MigrationError, migrator};
+use crate::tables::Tables;
+
+const FILES: Files = [
+    include_str!("../../../migrations/postgres/0001_inbox.sql"),
+    include_str!("../../../migrations/postgres/0002_messages.sql"),
+];
+
+pub(super) async fn migrate(
+    conn: &mut PgConnection,
+    tables: &Tables,
+) -> Result<(), MigrationError> {
+    tables.check()?;
+    let migrator = migrator::<Postgres>(FILES, tables);
+    Ok(migrator.run_direct(None, conn, false).await?)
+}

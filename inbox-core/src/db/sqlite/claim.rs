@@ -1,0 +1,123 @@
+//! Claims on SQLite: with one writer nothing races, so the insert itself returns the messages' history.
+
+use std::collections::HashMap;
+
+use sqlx::{Sqlite, SqliteConnection};
+
+use super::dialect::Statements;
+use super::session::State;
+use crate::db::claim::{
+    CLAIM_COLUMNS, Claim, ClaimKey, Claimed, Claiming, Claims, Existing, KEY_COLUMNS,
+    history_columns, read_history,
+};
+use crate::db::dialect::TableNames;
+use crate::db::driver::{Query, Row};
+use crate::db::session::Sessions as _;
+
+/// Identifies the transaction that wrote a claim. SQLite has no transaction ids, but another writer comes later.
+const MARK: &str = "received_at";
+
+impl Claiming for Sqlite {
+    async fn claim(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        state: &mut State,
+        claims: &Claims<'_>,
+    ) -> sqlx::Result<Vec<Claimed>> {
+        Self::begin(conn, statements, state, claims.begin).await?;
+        let mut won = HashMap::with_capacity(claims.claims.len());
+        for chunk in chunks(claims.claims) {
+            for row in insert(&statements.tables, chunk).all(conn).await? {
+                won.insert(row.text(5)?, read_history(&row, row.text(4)?)?);
+            }
+        }
+        let answers = claims
+            .claims
+            .iter()
+            .map(|claim| won.remove(claim.key.message_id));
+        Ok(answers
+            .map(|won| won.unwrap_or(Claimed::Duplicate))
+            .collect())
+    }
+
+    async fn existing(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        _state: &mut State,
+        keys: &[ClaimKey<'_>],
+    ) -> sqlx::Result<Vec<Existing>> {
+        let mut found = HashMap::with_capacity(keys.len());
+        for row in select(conn, statements, "message_id, payload_hash", keys).await? {
+            let payload_hash = row.optional_bytes(1)?;
+            found.insert(row.text(0)?, Existing::Claim { payload_hash });
+        }
+        let answers = keys.iter().map(|key| found.remove(key.message_id));
+        Ok(answers
+            .map(|found| found.unwrap_or(Existing::Absent))
+            .collect())
+    }
+
+    async fn committed_mark(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        _state: &mut State,
+        key: ClaimKey<'_>,
+        _awaited: Option<&str>,
+    ) -> sqlx::Result<Option<String>> {
+        let row = select(conn, statements, MARK, &[key]).await?.pop();
+        row.map(|row| row.text(0)).transpose()
+    }
+}
+
+fn insert<'a>(tables: &TableNames, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite> {
+    let processed = &tables.processed;
+    // RETURNING knows the new row by its table's name alone, without the schema.
+    let new = processed.split_once('.').map_or("", |(_, name)| name);
+    let by_key = format!("message_id = {new}.message_id AND consumer_name = {new}.consumer_name");
+    let insert = Query::new(format!(
+        "INSERT INTO {processed} ({CLAIM_COLUMNS}) VALUES {values} \
+         ON CONFLICT ({KEY_COLUMNS}) DO NOTHING RETURNING {history}, {MARK}, message_id",
+        values = vec!["(?,?,?,?,?)"; claims.len()].join(","),
+        history = history_columns(tables, &by_key),
+    ));
+    claims.iter().fold(insert, |insert, claim| {
+        insert
+            .id(claim.key.message_id)
+            .id(claim.key.consumer)
+            .text(claim.message_type.as_deref())
+            .text(claim.correlation_id.as_deref())
+            .bytes(claim.payload_hash.as_bytes())
+    })
+}
+
+/// Selects `columns` from the claims with these keys of one consumer, chunk by chunk.
+pub(super) async fn select(
+    conn: &mut SqliteConnection,
+    statements: &Statements,
+    columns: &str,
+    keys: &[ClaimKey<'_>],
+) -> sqlx::Result<Vec<Row<Sqlite>>> {
+    let mut rows = Vec::new();
+    for chunk in chunks(keys) {
+        let mut select = Query::new(format!(
+            "SELECT {columns} FROM {} WHERE consumer_name = ? AND message_id IN ({})",
+            statements.tables.processed,
+            vec!["?"; chunk.len()].join(","),
+        ))
+        .id(chunk.first().map(|key| key.consumer));
+        for key in chunk {
+            select = select.id(key.message_id);
+        }
+        rows.extend(select.all(conn).await?);
+    }
+    Ok(rows)
+}
+
+/// Splits rows into chunks of a few sizes, so that the statements for all of them stay prepared.
+fn chunks<T>(mut rows: &[T]) -> impl Iterator<Item = &[T]> {
+    std::iter::from_fn(move || {
+        [64, 16, 4, 1]
+            .into_iter()
+            .find_map(|size| rows.split_off(..size))
+    })
+}

@@ -1,0 +1,81 @@
+//! The fence on SQLite: the claims are there, and so is the savepoint that was set with BEGIN.
+
+use sqlx::{Sqlite, SqliteConnection};
+
+use super::claim::select;
+use super::dialect::Statements;
+use super::errors::{ERROR, READONLY, classify, is_known_rollback, result_code};
+use super::session::{FENCE, State};
+use crate::db::attempts;
+use crate::db::claim::{ClaimKey, Claims, NextClaimed};
+use crate::db::commit::{CommitOutcome, Committing, Done};
+use crate::db::driver::{run, uneven_depth};
+use crate::db::errors::ErrorClass;
+use crate::db::session::Sessions as _;
+
+impl Committing for Sqlite {
+    async fn fence_and_commit(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+        _next: Option<&Claims<'_>>,
+    ) -> (CommitOutcome, NextClaimed) {
+        state.sent_commit = false;
+        if let Err(outcome) = fence(conn, statements, done.keys).await {
+            return (outcome, None);
+        }
+        for key in done.keys_with_failures() {
+            if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {
+                return (bookkeeping_failed(error), None);
+            }
+        }
+        state.sent_commit = true;
+        let outcome = match Self::commit(conn, statements, state).await {
+            Ok(()) => CommitOutcome::Committed,
+            // Somebody reads the file, which is not the message's fault.
+            Err(error) if classify(&error) == ErrorClass::Transient => CommitOutcome::Failed(error),
+            Err(error) if is_known_rollback(&error) => CommitOutcome::Refused(error),
+            Err(error) => CommitOutcome::Unknown(error),
+        };
+        (outcome, None)
+    }
+
+    fn may_have_committed(state: &State) -> bool {
+        state.sent_commit
+    }
+}
+
+async fn fence(
+    conn: &mut SqliteConnection,
+    statements: &Statements,
+    keys: &[ClaimKey<'_>],
+) -> Result<(), CommitOutcome> {
+    let counts = select(conn, statements, "count(*)", keys).await;
+    let count: usize = counts
+        .and_then(|rows| rows.iter().map(|row| row.integer::<usize>(0)).sum())
+        .map_err(CommitOutcome::Unproven)?;
+    if count != keys.len() {
+        return Err(CommitOutcome::Gone);
+    }
+    // Only after an answer: until then the rollback of a dropped savepoint may be under way.
+    if let Some(depth) = uneven_depth::<Sqlite>(conn) {
+        return Err(CommitOutcome::Uneven(depth));
+    }
+    // After a rollback, the claims that were counted may be those of another process.
+    let released = run::<Sqlite>(conn, format!("RELEASE {FENCE}")).await;
+    released.map_err(|error| match result_code(&error) {
+        // "no such savepoint"
+        Some(ERROR) => CommitOutcome::Gone,
+        _ => CommitOutcome::Unproven(error),
+    })
+}
+
+/// A statement between fence and COMMIT failed.
+fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
+    match result_code(&error) {
+        // The claim could be written, so it was the handler that set `query_only`.
+        Some(READONLY) => CommitOutcome::Unproven(error),
+        _ => CommitOutcome::Failed(error),
+    }
+}

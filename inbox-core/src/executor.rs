@@ -1,0 +1,180 @@
+//! Makes `&mut Tx` an executor of sqlx that watches a handler's statements and their errors.
+
+use futures_core::future::BoxFuture;
+use futures_core::stream::BoxStream;
+use futures_util::{TryFutureExt as _, TryStreamExt as _};
+use sqlx::{Database, Either, Execute, Executor, SqlStr};
+use sqlx_core::describe::Describe;
+use sqlx_core::error::BoxDynError;
+
+use crate::db::InboxDatabase;
+use crate::tx::{DirtyFlag, Tx};
+
+/// A handler's query, whose text can be seen only at the moment when the driver takes it.
+struct Watched<'f, Query> {
+    query: Query,
+    dirty: &'f mut DirtyFlag,
+}
+
+impl<'q, Db: InboxDatabase, Query: Execute<'q, Db>> Execute<'_, Db> for Watched<'_, Query> {
+    fn sql(self) -> SqlStr {
+        let text = self.query.sql();
+        self.dirty.watch::<Db>(text.as_str());
+        text
+    }
+
+    fn statement(&self) -> Option<&Db::Statement> {
+        self.query.statement()
+    }
+
+    fn take_arguments(&mut self) -> Result<Option<Db::Arguments>, BoxDynError> {
+        self.query.take_arguments()
+    }
+
+    fn persistent(&self) -> bool {
+        self.query.persistent()
+    }
+}
+
+/// A macro, because sqlx implements `Executor` for concrete connections only.
+macro_rules! executor_for_tx {
+    ($db:ty) => {
+        impl<'c> Executor<'c> for &'c mut Tx<$db> {
+            type Database = $db;
+
+            fn fetch_many<'e, 'q: 'e, E>(
+                self,
+                query: E,
+            ) -> BoxStream<
+                'e,
+                sqlx::Result<Either<<$db as Database>::QueryResult, <$db as Database>::Row>>,
+            >
+            where
+                'c: 'e,
+                E: 'q + Execute<'q, $db>,
+            {
+                let (conn, last_error, dirty) = self.start_statement();
+                let answers = conn.fetch_many(Watched { query, dirty });
+                Box::pin(answers.inspect_err(|error| last_error.note::<$db>(error)))
+            }
+
+            fn fetch_optional<'e, 'q: 'e, E>(
+                self,
+                query: E,
+            ) -> BoxFuture<'e, sqlx::Result<Option<<$db as Database>::Row>>>
+            where
+                'c: 'e,
+                E: 'q + Execute<'q, $db>,
+            {
+                let (conn, last_error, dirty) = self.start_statement();
+                let answer = conn.fetch_optional(Watched { query, dirty });
+                Box::pin(answer.inspect_err(|error| last_error.note::<$db>(error)))
+            }
+
+            fn prepare_with<'e>(
+                self,
+                sql: SqlStr,
+                parameters: &'e [<$db as Database>::TypeInfo],
+            ) -> BoxFuture<'e, sqlx::Result<<$db as Database>::Statement>>
+            where
+                'c: 'e,
+            {
+                let (conn, last_error, dirty) = self.start_statement();
+                // SQLite runs some PRAGMAs when it prepares them.
+                dirty.watch::<$db>(sql.as_str());
+                let answer = conn.prepare_with(sql, parameters);
+                Box::pin(answer.inspect_err(|error| last_error.note::<$db>(error)))
+            }
+
+            // Exists with sqlx-core's feature `offline`, which our manifest always switches on.
+            fn describe<'e>(self, sql: SqlStr) -> BoxFuture<'e, sqlx::Result<Describe<$db>>>
+            where
+                'c: 'e,
+            {
+                let (conn, _, dirty) = self.start_statement();
+                dirty.watch::<$db>(sql.as_str());
+                conn.describe(sql)
+            }
+        }
+    };
+}
+
+#[cfg(feature = "postgres")]
+executor_for_tx!(sqlx::Postgres);
+#[cfg(feature = "mysql")]
+executor_for_tx!(sqlx::MySql);
+#[cfg(feature = "sqlite")]
+executor_for_tx!(sqlx::Sqlite);
+
+#[cfg(test)]
+#[cfg(feature = "sqlite")]
+mod tests {
+    use sqlx::sqlite::SqlitePoolOptions;
+    use sqlx::{SqlSafeStr as _, Sqlite};
+
+    use super::*;
+
+    async fn tx() -> Tx<Sqlite> {
+        let pool = SqlitePoolOptions::new()
+            .max_connections(1)
+            .connect("sqlite::memory:")
+            .await
+            .unwrap();
+        Tx::begin(&pool).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn what_only_reads_and_writes_rows_leaves_the_session_clean() {
+        let mut tx = tx().await;
+        for text in [
+            "CREATE TABLE accounts (id TEXT, balance INTEGER)",
+            "INSERT INTO accounts VALUES ('acc-1', 0)",
+            "UPDATE accounts SET balance = balance + 1",
+        ] {
+            sqlx::query(text).execute(&mut tx).await.unwrap();
+        }
+        let mut savepoint = tx.savepoint().await.unwrap();
+        sqlx::query("SELECT id FROM accounts")
+            .fetch_optional(&mut *savepoint)
+            .await
+            .unwrap();
+        savepoint.release().await.unwrap();
+        assert!(!tx.take_dirty());
+    }
+
+    #[tokio::test]
+    async fn what_may_outlive_the_transaction_marks_it_dirty_whatever_way_it_goes() {
+        for text in [
+            "PRAGMA foreign_keys",
+            "pragma foreign_keys",
+            "SELECT 1; PrAgMa foreign_keys",
+            "ATTACH ':memory:' AS other",
+            "CREATE TEMP TABLE left_over (id)",
+            "CREATE TABLE temp.left_over (id)",
+        ] {
+            let mut one = tx().await;
+            sqlx::raw_sql(text).execute(&mut one).await.unwrap();
+            assert!(one.take_dirty(), "executed: {text}");
+            assert!(!one.take_dirty(), "reported twice: {text}");
+            sqlx::raw_sql("SELECT 1").execute(&mut one).await.unwrap();
+            assert!(!one.take_dirty(), "reported once more: {text}");
+        }
+        let mut tx = tx().await;
+        let pragma = "PRAGMA foreign_keys";
+        sqlx::query(pragma).fetch_optional(&mut tx).await.unwrap();
+        assert!(tx.take_dirty(), "one row");
+        (&mut tx).prepare(pragma.into_sql_str()).await.unwrap();
+        assert!(tx.take_dirty(), "prepared: some settings change there");
+    }
+
+    #[tokio::test]
+    async fn what_runs_on_the_connection_itself_marks_it_dirty() {
+        let mut tx = tx().await;
+        sqlx::query("SELECT 1").execute(&mut tx).await.unwrap();
+        assert!(!tx.take_dirty());
+        sqlx::query("SELECT 1").execute(&mut *tx).await.unwrap();
+        assert!(tx.take_dirty());
+        sqlx::Connection::begin(&mut *tx).await.unwrap();
+        assert!(tx.take_dirty());
+    }
+}
