@@ -6,35 +6,22 @@
     clippy::indexing_slicing
 )]
 
-mod args;
-mod batch;
 mod check;
-mod companion;
 mod diag;
 mod expand;
-mod handler;
-mod item;
-mod model;
-mod options;
-mod parameters;
-mod path;
-mod reader;
-mod rejected;
-mod retry;
-mod spec;
-mod suggest;
+mod parse;
+mod stages;
+mod syntax;
 #[cfg(test)]
 mod tests;
-mod types;
-mod values;
 
-use path::Root;
+use parse::Root;
 use proc_macro::TokenStream;
 
 /// Makes an inbox handler of an `async fn`: register it with `.register(name::handler())`.
 #[proc_macro_attribute]
 pub fn inbox_handler(args: TokenStream, item: TokenStream) -> TokenStream {
-    handler::expand(args.into(), item.into(), Root::Crate("inbox_core")).into()
+    stages::expand(args.into(), item.into(), Root::Crate("inbox_core")).into()
 }
 
 /// Makes an inbox handler of an `async fn`: register it with `.register(name::handler())`.
@@ -42,5 +29,5 @@ pub fn inbox_handler(args: TokenStream, item: TokenStream) -> TokenStream {
 /// This one serves a crate that depends on `inbox-runtime` alone.
 #[proc_macro_attribute]
 pub fn inbox_handler_runtime(args: TokenStream, item: TokenStream) -> TokenStream {
-    handler::expand(args.into(), item.into(), Root::Crate("inbox_runtime")).into()
+    stages::expand(args.into(), item.into(), Root::Crate("inbox_runtime")).into()
 }

@@ -1,32 +1,29 @@
 //! The documentation's table of options is the parser's.
 
-use super::diagnostics::findings;
-use crate::options::OPTIONS;
-use std::fmt::Write as _;
+use super::support::findings;
+use crate::parse::options::OPTIONS;
 use std::path::Path;
-
-const FIRST_LINE: &str = "| option | default | meaning |";
 
 #[test]
 fn the_table_of_options_is_the_parsers() {
-    let mut table = format!("{FIRST_LINE}\n|---|---|---|\n");
+    let mut rows = Vec::new();
     for option in OPTIONS {
-        writeln!(
-            table,
-            "| `{}` | {} | {} |",
-            option.example, option.default, option.meaning
-        )
-        .expect("infallible");
-        for part in option.parts {
-            writeln!(
-                table,
-                "| `{}` in `{}(..)` | {} | {} |",
-                part.example, option.name, part.default, part.meaning
+        rows.push(format!("| `{}` | {}", option.example, option.default));
+        rows.extend(option.parts.iter().map(|part| {
+            format!(
+                "| `{}` in `{}(..)` | {}",
+                part.example, option.name, part.default
             )
-            .expect("infallible");
-        }
+        }));
     }
-    assert!(document().contains(&table), "the options are:\n{table}");
+    let document = document();
+    let documented: Vec<&str> = document
+        .lines()
+        .skip_while(|line| *line != "| option | default | meaning |")
+        .skip(2)
+        .map_while(|row| Some(row.rsplit_once(" | ")?.0))
+        .collect();
+    assert_eq!(documented, rows);
 }
 
 #[test]

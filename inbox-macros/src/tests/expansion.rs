@@ -1,15 +1,15 @@
 //! The generated code, pretty-printed. `INBOX_BLESS=1` writes the snapshots anew.
 
-use super::split;
-use crate::handler;
-use crate::path::Root;
+use super::support::split;
+use crate::parse::Root;
+use crate::stages;
 use proc_macro2::{Group, TokenStream, TokenTree};
 use std::path::Path;
 
 /// What is generated behind the user's item, which must come first and untouched.
 fn generated(source: &str) -> String {
     let (args, item) = split(source);
-    let expansion = handler::expand(args, item.clone(), Root::Crate("inbox_core"));
+    let expansion = stages::expand(args, item.clone(), Root::Crate("inbox_core"));
     let mut tokens = expansion.into_iter();
     let first: TokenStream = tokens
         .by_ref()
@@ -61,7 +61,7 @@ fn a_handler_with_extractors_and_every_option() {
         r#"
 #[deprecated]
 #[inbox_handler(
-    consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", key = "header:x-event-id",
+    consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", longest = "5m"), isolation = "serializable",
     order_by = "payload:/account", own_transaction = true, crate = crate::facade
 )]
@@ -250,7 +250,7 @@ fn a_wrong_option_changes_only_itself() {
 #[test]
 fn no_damage_makes_it_panic() {
     let source = r#"
-#[inbox_handler(consumer = "billing", on = ["A", "B"], key = "header:x", timeout = "2m", max_attempts = 3,
+#[inbox_handler(consumer = "billing", on = ["A", "B"], id = "header:x", timeout = "2m", max_attempts = 3,
     retry(first = "1s", longest = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
     own_transaction = false, crate = ::a::b)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
@@ -270,7 +270,7 @@ pub(crate) async unsafe extern "C" fn charge<'a, T>(
 fn assert_item_first(args: TokenStream, item: TokenStream) {
     let expected = item.to_string();
     let count = item.clone().into_iter().count();
-    let expansion = handler::expand(args, item, Root::Crate("inbox_core"));
+    let expansion = stages::expand(args, item, Root::Crate("inbox_core"));
     assert_eq!(
         expansion
             .into_iter()

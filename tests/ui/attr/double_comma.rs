@@ -2,7 +2,7 @@ use fixtures::{OrderPlaced, Outcome};
 use inbox_core::{Tx, inbox_handler};
 use sqlx::Postgres;
 
-#[inbox_handler(consumer = "billing",, key = "message_id")]
+#[inbox_handler(consumer = "billing",, id = "message_id")]
 async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
 }

@@ -61,7 +61,7 @@ pub async fn early_return(order: Order, tx: &mut Tx<Postgres>) -> Result<(), Han
 }
 
 /// A question mark, in a handler with extractors.
-#[inbox_handler(consumer = "question", key = "header:x-event-id", isolation = "serializable")]
+#[inbox_handler(consumer = "question", id = "header:x-event-id", isolation = "serializable")]
 pub async fn question_mark(order: Order, tx: &mut Tx<Postgres>, State(rate): State<i64>, _attempt: Attempt) -> Result<(), sqlx::Error> {
     let _done = sqlx::query("SELECT $1").bind(order.cents.saturating_mul(rate)).execute(&mut *tx).await?;
     Ok(())

@@ -60,7 +60,7 @@ async fn early_return(order: OrderPlaced, tx: &mut Tx<Sqlite>) -> Outcome {
 /// A question mark in the last expression.
 #[inbox_handler(
     consumer = "question",
-    key = "header:x-event-id",
+    id = "header:x-event-id",
     isolation = "serializable"
 )]
 async fn question_mark(

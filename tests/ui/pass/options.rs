@@ -7,7 +7,7 @@ use std::time::Duration;
     consumer = "billing.eu-1_b",
     on = ["OrderPlaced", "OrderChanged"],
     from = "orders",
-    key = "payload:/order/id~0a~1b",
+    id = "payload:/order/id~0a~1b",
     timeout = "1500ms",
     max_attempts = 1000,
     retry(first = "200ms", longest = "24h"),
@@ -21,7 +21,7 @@ async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
 
 #[inbox_handler(
     on = "OrderPlaced",
-    key = "header:x-event-id",
+    id = "header:x-event-id",
     timeout = "2h",
     consumer = "b",
     retry(longest = "2m",),
@@ -36,7 +36,7 @@ async fn by_header(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
 #[inbox_handler(
     consumer = "c",
     from = ["a", "b"],
-    key = "cloudevents",
+    id = "cloudevents",
     isolation = "read committed",
     max_attempts = 1,
     order_by = "key",

@@ -1,6 +1,6 @@
 /* #[deprecated]
 #[inbox_handler(
-    consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", key = "header:x-event-id",
+    consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", longest = "5m"), isolation = "serializable",
     order_by = "payload:/account", own_transaction = true, crate = crate::facade
 )]

@@ -308,7 +308,7 @@ on_each_database! {
         );
     }
 
-    #[inbox_handler(consumer = "by_payload", key = "payload:/id")]
+    #[inbox_handler(consumer = "by_payload", id = "payload:/id")]
     async fn by_payload(_order: OrderPlaced, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
         seen.note("by_payload", &id);
         Ok(())

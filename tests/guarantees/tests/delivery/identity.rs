@@ -55,19 +55,19 @@ on_each_database! {
         Ok(())
     }
 
-    #[inbox_handler(consumer = "billing", key = "header:x-order")]
+    #[inbox_handler(consumer = "billing", id = "header:x-order")]
     async fn charge_by_header(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
-    #[inbox_handler(consumer = "billing", key = "payload:/meta/id")]
+    #[inbox_handler(consumer = "billing", id = "payload:/meta/id")]
     async fn charge_by_payload(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
-    #[inbox_handler(consumer = "billing", key = "cloudevents")]
+    #[inbox_handler(consumer = "billing", id = "cloudevents")]
     async fn charge_by_event(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())

@@ -1,0 +1,8 @@
+//! Second stage: checks the signature and gives each parameter its role.
+
+mod model;
+mod parameters;
+mod signature;
+
+pub(crate) use model::{Handler, Parameters, Placed};
+pub(crate) use signature::handler;

@@ -1,0 +1,54 @@
+//! The type of the function's name, which carries `handler()`. It lives in the type namespace, so one `use` imports
+//! both and the function stays callable.
+
+use crate::parse::Root;
+use proc_macro2::{Span, TokenStream};
+use quote::{ToTokens, quote, quote_spanned};
+use syn::{Attribute, Ident, Visibility};
+
+/// Output:
+///
+/// ```text
+/// #[doc(hidden)]
+/// #[allow(non_camel_case_types)]
+/// #[non_exhaustive]
+/// pub struct charge {}
+/// ```
+pub(crate) fn declare(vis: &Visibility, name: &Ident, cfgs: &[Attribute]) -> TokenStream {
+    let vis = marked_as_generated(vis);
+    quote_spanned! {generated(name)=>
+        #(#cfgs)*
+        #[doc(hidden)]
+        #[allow(non_camel_case_types)]
+        #[non_exhaustive]
+        #vis struct #name {}
+    }
+}
+
+/// Places generated code beside the function. With `crate = ..` it gets its own scope, which holds the import.
+pub(crate) fn beside(cfgs: &[Attribute], root: &Root, generated: &TokenStream) -> TokenStream {
+    match root.import() {
+        None => quote!(#(#cfgs)* #generated),
+        Some(import) => quote!(#(#cfgs)* const _: () = { #import #generated };),
+    }
+}
+
+/// The name `handler` with the span of the function's name, so that "go to definition" leads there and nowhere else.
+pub(crate) fn constructor(name: &Ident) -> Ident {
+    Ident::new("handler", name.span())
+}
+
+/// The span of the name, marked as generated, so that an unused handler is reported for the function only.
+pub(crate) fn generated(name: &Ident) -> Span {
+    Span::call_site().located_at(name.span())
+}
+
+/// Without this, a `pub` from a `macro_rules!` makes the companion an item of that macro, and lints apply to it.
+fn marked_as_generated(vis: &Visibility) -> TokenStream {
+    let mut tokens = vis.to_token_stream().into_iter();
+    let first = tokens.next().map(|mut first| {
+        first.set_span(Span::call_site().located_at(first.span()));
+        first
+    });
+    first.into_iter().chain(tokens).collect()
+}

@@ -1,0 +1,227 @@
+//! The expansion of a valid handler.
+
+use super::{companion, spec};
+use crate::check::{Handler, Parameters, Placed};
+use crate::parse::{HandlerFn, Root};
+use crate::syntax::{attributes, types};
+use proc_macro2::{Ident, Punct, Spacing, Span, TokenStream};
+use quote::{ToTokens, TokenStreamExt as _, format_ident, quote_spanned};
+use syn::Token;
+
+/// Input: `async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, rates: State<Rates>) -> Result<(), E>`
+///
+/// Output:
+///
+/// ```text
+/// struct charge {}
+/// impl charge {
+///     pub fn handler() -> HandlerFn<<Tx<Postgres> as HandlerTx>::Db> {
+///         Tx::handler(
+///             HandlerSpec::of::<Self>("billing"),
+///             &[State::requirements],
+///             |__incoming, __tx| run(begin_1(__incoming, __tx, OrderPlaced::decode, State::from_delivery, charge), Result::into_outcome),
+///         )
+///     }
+/// }
+/// ```
+pub(crate) fn handler(handler: &Handler<'_>, root: &Root) -> TokenStream {
+    let HandlerFn {
+        attrs, vis, name, ..
+    } = handler.function;
+    let cfgs = &attributes::cfgs(attrs);
+    let mut generated = companion::declare(vis, name, cfgs);
+    let constructor = constructor(handler, root);
+    generated.extend(companion::beside(cfgs, root, &constructor));
+    generated
+}
+
+fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
+    let Handler {
+        function: HandlerFn { attrs, name, .. },
+        parameters,
+        args,
+        ..
+    } = handler;
+    // A wrong transaction type is found in each of the places below. rustc reports it once if all of them lie where
+    // the type does, from its first token to its last: stable Rust cannot join the two spans.
+    let transaction = &parameters.transaction;
+    let (first, last) = transaction.ends();
+    let at = root.at(first);
+    let database = in_role(transaction, "HandlerTx", "Db", root);
+    let make = in_role(transaction, "HandlerTx", "handler", root);
+    let close = punct('>', last);
+    let spec = spec::of(name, args, root);
+    let roles = Roles::of(handler);
+    // What `build()` must be able to provide.
+    let requirements = parameters
+        .extractors
+        .iter()
+        .map(|extractor| in_role(*extractor, roles.extractor, "requirements", root));
+    // An identifier typed in two places is two variables in a `macro_rules!`, so each is made once.
+    let (incoming, tx) = (
+        Ident::new("__incoming", Span::mixed_site()),
+        Ident::new("__tx", name.span()),
+    );
+    let call = call(handler, &roles, root, &incoming, &tx);
+    let made = quote_spanned!(first=> #make(#spec, &[#(#requirements),*], |#incoming, #tx| #call));
+    let allowed = attributes::allowed(attrs);
+    // clippy calls `handler::handler()` a constructor named like its type.
+    let named_alike = (*name == "handler")
+        .then(|| quote_spanned!(name.span()=> #[allow(clippy::self_named_constructors)]));
+    // The wrapper mentions the function.
+    let deprecated = attrs
+        .iter()
+        .any(|attr| attributes::mentions(attr, "deprecated"))
+        .then(|| quote_spanned!(first=> #[allow(deprecated)]));
+    // The user may have imported by itself what the generated code finds through the imported root.
+    let qualified = matches!(root, Root::Given(_))
+        .then(|| quote_spanned!(first=> #[allow(unused_qualifications)]));
+    // A type that is not in scope is one error if the compiler's advice is the same in both places where it stands:
+    // to add a type parameter behind the name of the function, and here behind `impl`.
+    let keyword = quote_spanned!(name.span()=> impl);
+    let constructor = companion::constructor(name);
+    quote_spanned! {companion::generated(name)=>
+        #(#allowed)*
+        #named_alike
+        #deprecated
+        #qualified
+        #keyword #name {
+            /// The handler, to be registered with the builder of the inbox.
+            pub fn #constructor() -> #at::__private::HandlerFn<#database #close {
+                #made
+            }
+        }
+    }
+}
+
+/// The traits by which the parameters are made, and their functions.
+struct Roles {
+    message: &'static str,
+    decode: &'static str,
+    extractor: &'static str,
+    extract: &'static str,
+    begin: &'static str,
+}
+
+impl Roles {
+    fn of(handler: &Handler<'_>) -> Self {
+        if handler.takes_batch {
+            return Self {
+                message: "Messages",
+                decode: "decode_all",
+                extractor: "FromBatch",
+                extract: "from_batch",
+                begin: "begin_batch",
+            };
+        }
+        Self {
+            // `SingleMessage` is `Message` with an error text that asks for the option `batch`.
+            message: match types::looks_like_batch(handler.parameters.message) {
+                true => "SingleMessage",
+                false => "Message",
+            },
+            decode: "decode",
+            extractor: "FromDelivery",
+            extract: "from_delivery",
+            begin: "begin",
+        }
+    }
+}
+
+/// Output: `<OrderPlaced as Message>::decode`, all of it where the type stands. So a wrong type is one error, under the
+/// user's own tokens.
+fn in_role<'a, T: Placed>(
+    ty: &'a T,
+    role: &'static str,
+    item: &'static str,
+    root: &'a Root,
+) -> InRole<'a, T> {
+    InRole {
+        ty,
+        role,
+        item,
+        root,
+    }
+}
+
+/// Written token by token into what is around it: a stream of its own is several calls into the compiler.
+struct InRole<'a, T> {
+    ty: &'a T,
+    role: &'static str,
+    item: &'static str,
+    root: &'a Root,
+}
+
+impl<T: Placed> ToTokens for InRole<'_, T> {
+    fn to_tokens(&self, tokens: &mut TokenStream) {
+        let (first, last) = self.ty.ends();
+        tokens.append(punct('<', first));
+        self.ty.to_tokens(tokens);
+        tokens.append(Ident::new("as", first));
+        self.root.at(first).to_tokens(tokens);
+        for name in ["__private", self.role] {
+            separator(first, tokens);
+            tokens.append(Ident::new(name, first));
+        }
+        tokens.append(punct('>', first));
+        separator(first, tokens);
+        tokens.append(Ident::new(self.item, last));
+    }
+}
+
+fn punct(sign: char, place: Span) -> Punct {
+    let mut punct = Punct::new(sign, Spacing::Alone);
+    punct.set_span(place);
+    punct
+}
+
+fn separator(place: Span, tokens: &mut TokenStream) {
+    Token![::](place).to_tokens(tokens);
+}
+
+/// Input: as of [`handler`]
+///
+/// Output:
+///
+/// ```text
+/// run(begin_1(__incoming, __tx, OrderPlaced::decode, State::from_delivery, charge), Result::into_outcome)
+/// ```
+///
+/// Decode, extract, call the function: one expression, because it is compiled once per handler. Claim and
+/// commit are the runtime's.
+fn call(
+    handler: &Handler<'_>,
+    roles: &Roles,
+    root: &Root,
+    incoming: &Ident,
+    tx: &Ident,
+) -> TokenStream {
+    let Handler {
+        function: HandlerFn { name, .. },
+        parameters:
+            Parameters {
+                message,
+                extractors,
+                ..
+            },
+        output,
+        ..
+    } = handler;
+    let decode = in_role(*message, roles.message, roles.decode, root);
+    let extracts = extractors
+        .iter()
+        .map(|extractor| in_role(*extractor, roles.extractor, roles.extract, root));
+    let outcome = in_role(*output, "HandlerOutcome", "into_outcome", root);
+
+    // A future that is not `Send` is reported at this call, and so under the name of the function.
+    let place = name.span();
+    let at = root.at(place);
+    let begin = format_ident!("{}_{}", roles.begin, extractors.len(), span = place);
+    let begun = quote_spanned! {place=>
+        #at::__private::#begin(#incoming, #tx, #decode, #(#extracts,)* #name)
+    };
+    // A message that borrows from the payload is reported at this one.
+    let (place, _) = message.ends();
+    let at = root.at(place);
+    quote_spanned!(place=> #at::__private::run(#begun, #outcome))
+}

@@ -1,0 +1,36 @@
+//! What a definition with a mistake in its signature expands to: enough that its registration adds no second error.
+
+use super::companion;
+use crate::parse::{HandlerFn, Root};
+use crate::syntax::attributes;
+use proc_macro2::TokenStream;
+use quote::{quote, quote_spanned};
+
+/// Output:
+///
+/// ```text
+/// struct charge {}
+/// impl charge {
+///     pub fn handler() -> Rejected { Rejected::new() }
+/// }
+/// ```
+pub(crate) fn rejected(function: &HandlerFn, root: &Root) -> TokenStream {
+    if function.stands_alone() {
+        return TokenStream::new();
+    }
+    let HandlerFn { name, vis, .. } = function;
+    let cfgs = attributes::cfgs(&function.attrs);
+    let companion = companion::declare(vis, name, &cfgs);
+    let at = root.at(name.span());
+    let constructor = companion::constructor(name);
+    let handler = quote_spanned! {companion::generated(name)=>
+        impl #name {
+            #[doc(hidden)]
+            pub fn #constructor() -> #at::__private::Rejected {
+                #at::__private::Rejected::new()
+            }
+        }
+    };
+    let handler = companion::beside(&cfgs, root, &handler);
+    quote!(#companion #handler)
+}

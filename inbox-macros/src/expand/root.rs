@@ -1,0 +1,53 @@
+//! How generated code names the framework.
+
+use crate::parse::Root;
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::{ToTokens, quote_spanned};
+use syn::Token;
+use syn::spanned::Spanned;
+
+impl Root {
+    /// Gives what the user wrote one name in the generated code: a path that leads nowhere, or to another crate, is
+    /// one error, under the user's tokens.
+    pub(crate) fn import(&self) -> Option<TokenStream> {
+        match self {
+            Self::Crate(_) => None,
+            Self::Given(path) => {
+                let place = path.span();
+                let name = Ident::new(IMPORTED, place);
+                // Marked as generated, because clippy has an opinion on visibilities.
+                let import = quote_spanned!(Span::call_site().located_at(place)=> pub(super) use);
+                Some(quote_spanned!(place=> mod #name { #import #path::__private; }))
+            }
+        }
+    }
+
+    /// The path, located at `span`, so that an error in generated code appears there.
+    pub(crate) fn at(&self, span: Span) -> At {
+        match self {
+            Self::Crate(name) => At {
+                colons: Some(Token![::](span)),
+                name: Ident::new(name, span),
+            },
+            Self::Given(_) => At {
+                colons: None,
+                name: Ident::new(IMPORTED, span),
+            },
+        }
+    }
+}
+
+/// The path in one place.
+pub(crate) struct At {
+    colons: Option<Token![::]>,
+    name: Ident,
+}
+
+impl ToTokens for At {
+    fn to_tokens(&self, tokens: &mut TokenStream) {
+        self.colons.to_tokens(tokens);
+        self.name.to_tokens(tokens);
+    }
+}
+
+const IMPORTED: &str = "__inbox";

@@ -1,0 +1,89 @@
+//! What the attribute said, as a value of the handler.
+
+use crate::parse::{Args, IdFrom, Isolation, OrderBy, Place, Root};
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::{ToTokens, quote, quote_spanned};
+use std::time::Duration;
+
+/// Output: `HandlerSpec::of::<Self>("billing").on(&["OrderPlaced"])`
+pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
+    // The line of the handler is the one where this is called: that of the function.
+    let place = name.span();
+    let root = root.at(place);
+    // Only a rejected attribute has no consumer. The placeholder lets errors in the types show as well.
+    let consumer = args
+        .consumer
+        .as_ref()
+        .map_or_else(|| quote!("rejected"), ToTokens::to_token_stream);
+    let on = args
+        .on
+        .as_ref()
+        .map(|names| quote_spanned!(place=> .on(&[#(#names),*])));
+    let from = args
+        .from
+        .as_ref()
+        .map(|names| quote_spanned!(place=> .from(&[#(#names),*])));
+    let id = args.id.as_ref().map(|id| {
+        let variant = match id {
+            IdFrom::MessageId => quote_spanned!(place=> MessageId),
+            IdFrom::CloudEvents => quote_spanned!(place=> CloudEvents),
+            IdFrom::At(at) => variant(at, place),
+        };
+        quote_spanned!(place=> .id(#root::__private::IdFrom::#variant))
+    });
+    let timeout = set_duration("timeout", args.timeout, place);
+    let max_attempts = args
+        .max_attempts
+        .map(|attempts| quote_spanned!(place=> .max_attempts(#attempts)));
+    let retry = args.retry.as_ref().map(|retry| {
+        let first = set_duration("first", retry.first(), place);
+        let longest = set_duration("longest", retry.longest(), place);
+        quote_spanned!(place=> .retry(#root::__private::RetryDelays::new() #first #longest))
+    });
+    let isolation = args.isolation.map(|isolation| {
+        let variant = match isolation {
+            Isolation::ReadCommitted => quote_spanned!(place=> ReadCommitted),
+            Isolation::RepeatableRead => quote_spanned!(place=> RepeatableRead),
+            Isolation::Serializable => quote_spanned!(place=> Serializable),
+        };
+        quote_spanned!(place=> .isolation(#root::__private::Isolation::#variant))
+    });
+    let order_by = args.order_by.as_ref().map(|order_by| {
+        let variant = match order_by {
+            OrderBy::Key => quote_spanned!(place=> Key),
+            OrderBy::At(at) => variant(at, place),
+        };
+        quote_spanned!(place=> .order_by(#root::__private::OrderBy::#variant))
+    });
+    let own_transaction = args
+        .own_transaction
+        .map(|own| quote_spanned!(place=> .own_transaction(#own)));
+    let batch = args.batch.as_ref().map(|batch| {
+        // Only a rejected attribute has no number.
+        let max = batch
+            .max
+            .and_then(|max| usize::try_from(max).ok())
+            .unwrap_or(1);
+        let linger = set_duration("linger", batch.linger, place);
+        quote_spanned!(place=> .batch(#root::__private::BatchLimits::new(#max) #linger))
+    });
+    quote_spanned! {place=>
+        #root::__private::HandlerSpec::of::<Self>(#consumer)
+        #on #from #id #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction
+    }
+}
+
+/// The variant of `IdFrom` or `OrderBy` that names a place in the message.
+fn variant(place: &Place, span: Span) -> TokenStream {
+    match place {
+        Place::Header(name) => quote_spanned!(span=> Header(#name)),
+        Place::Payload(pointer) => quote_spanned!(span=> Payload(#pointer)),
+    }
+}
+
+/// Output: `.timeout(Duration::from_millis(30000))`
+fn set_duration(setter: &str, duration: Option<Duration>, span: Span) -> Option<TokenStream> {
+    let millis = u64::try_from(duration?.as_millis()).unwrap_or(u64::MAX);
+    let setter = Ident::new(setter, span);
+    Some(quote_spanned!(span=> .#setter(::core::time::Duration::from_millis(#millis))))
+}

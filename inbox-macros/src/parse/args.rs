@@ -1,0 +1,115 @@
+//! The arguments of the attribute.
+
+use super::batch::Batch;
+use super::options::{AttrOption, OPTIONS};
+use super::reader::{self, Target};
+use super::retry::Retry;
+use super::unknown;
+use super::values::{
+    consumer, duration, flag, id::IdFrom, isolation::Isolation, names, number, order::OrderBy,
+    root::Root,
+};
+use crate::diag::{Diagnostics, Finding};
+use proc_macro2::{Ident, TokenStream};
+use std::time::Duration;
+use syn::parse::ParseStream;
+use syn::{Expr, LitStr};
+
+/// What was given and can be used.
+#[derive(Default)]
+pub(crate) struct Args {
+    pub(crate) consumer: Option<LitStr>,
+    pub(crate) on: Option<Vec<LitStr>>,
+    pub(crate) from: Option<Vec<LitStr>>,
+    pub(crate) id: Option<IdFrom>,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) max_attempts: Option<u32>,
+    pub(crate) retry: Option<Retry>,
+    pub(crate) isolation: Option<Isolation>,
+    pub(crate) order_by: Option<OrderBy>,
+    /// Present even if its limits are wrong, because it decides the type of the first parameter.
+    pub(crate) batch: Option<Batch>,
+    /// Something was given that is probably meant to be `batch`.
+    pub(crate) batch_is_meant: bool,
+    pub(crate) own_transaction: Option<bool>,
+    /// Where to report that it contradicts `batch`.
+    own_transaction_name: Option<Ident>,
+    pub(crate) root: Option<Root>,
+}
+
+impl Args {
+    /// Always something usable; the mistakes are in `diag`.
+    pub(crate) fn parse(tokens: TokenStream, diag: &mut Diagnostics) -> Self {
+        let mut args = Self::default();
+        let read = reader::read(None, tokens, &mut args, diag);
+        args.batch_is_meant = read
+            .unknown
+            .iter()
+            .filter_map(|unknown| unknown::meant(OPTIONS, unknown))
+            .any(|meant| meant.name == "batch");
+        if read.lacks("consumer") {
+            diag.push(missing_consumer(!read.seen.is_empty()));
+        }
+        if args.batch.is_some() && args.own_transaction == Some(true) {
+            diag.push(
+                Finding::new(
+                    &args.own_transaction_name,
+                    "`own_transaction` contradicts `batch(..)`: the messages of a batch share one transaction",
+                )
+                .help("remove `own_transaction`, or `batch(..)`"),
+            );
+        }
+        args
+    }
+}
+
+impl Target for Args {
+    fn nested(
+        &mut self,
+        option: &'static AttrOption,
+        key: &Ident,
+        input: ParseStream<'_>,
+        diag: &mut Diagnostics,
+    ) -> Result<(), Finding> {
+        match option.name {
+            "batch" => self
+                .batch
+                .get_or_insert_default()
+                .read(option, key, input, diag),
+            _ => self
+                .retry
+                .get_or_insert_default()
+                .read(option, key, input, diag),
+        }
+    }
+
+    fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Finding> {
+        match option.name {
+            "consumer" => self.consumer = Some(consumer::read(option, value)?),
+            "on" => self.on = Some(names::read(option, value)?),
+            "from" => self.from = Some(names::read(option, value)?),
+            "id" => self.id = Some(IdFrom::read(option, value)?),
+            "timeout" => self.timeout = Some(duration::read(option, value, &duration::TIMEOUT)?),
+            "max_attempts" => {
+                self.max_attempts = Some(number::read(option, value, &number::ATTEMPTS)?)
+            }
+            "isolation" => self.isolation = Some(Isolation::read(option, value)?),
+            "order_by" => self.order_by = Some(OrderBy::read(option, value)?),
+            "own_transaction" => {
+                self.own_transaction = Some(flag::read(option, value)?);
+                self.own_transaction_name = Some(key.clone());
+            }
+            _ => self.root = Some(Root::read(option, value)?),
+        }
+        Ok(())
+    }
+}
+
+fn missing_consumer(has_options: bool) -> Finding {
+    let remedy = if has_options {
+        "add `consumer = \"...\"`"
+    } else {
+        "write `#[inbox_handler(consumer = \"billing\")]`; the name is stored with every claimed message"
+    };
+    Finding::at_attribute("`#[inbox_handler]` needs a consumer name").help(remedy)
+}

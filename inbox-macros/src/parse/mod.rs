@@ -1,0 +1,17 @@
+//! First stage: reads the function and the attribute's options, and carries on after a mistake.
+
+mod args;
+mod batch;
+mod item;
+pub(crate) mod options;
+mod reader;
+mod retry;
+mod suggest;
+mod unknown;
+mod values;
+
+pub(crate) use args::Args;
+pub(crate) use item::HandlerFn;
+pub(crate) use values::{
+    id::IdFrom, isolation::Isolation, order::OrderBy, place::Place, root::Root,
+};

@@ -1,0 +1,122 @@
+//! `retry(first = "200ms", longest = "5m")`.
+
+use super::options::AttrOption;
+use super::reader::{self, Target};
+use super::values::{duration, literal};
+use crate::diag::{Diagnostics, Finding};
+use proc_macro2::{Ident, TokenTree};
+use quote::{ToTokens, quote};
+use std::time::Duration;
+use syn::parse::ParseStream;
+use syn::{Expr, Lit, LitStr};
+
+/// The delays after failures.
+#[derive(Default)]
+pub(crate) struct Retry {
+    first: Option<Delay>,
+    longest: Option<Delay>,
+}
+
+struct Delay {
+    duration: Duration,
+    written: Expr,
+}
+
+impl Target for Retry {
+    fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Finding> {
+        let (delay, limits) = match part.name {
+            "first" => (&mut self.first, &duration::FIRST_DELAY),
+            _ => (&mut self.longest, &duration::LONGEST_DELAY),
+        };
+        let duration = duration::read(part, value, limits)?;
+        *delay = Some(Delay {
+            duration,
+            written: value.clone(),
+        });
+        Ok(())
+    }
+}
+
+impl Retry {
+    pub(crate) fn first(&self) -> Option<Duration> {
+        self.first.as_ref().map(|delay| delay.duration)
+    }
+
+    pub(crate) fn longest(&self) -> Option<Duration> {
+        self.longest.as_ref().map(|delay| delay.duration)
+    }
+
+    /// Reads the parentheses behind `retry`.
+    pub(crate) fn read(
+        &mut self,
+        whole: &'static AttrOption,
+        key: &Ident,
+        input: ParseStream<'_>,
+        diag: &mut Diagnostics,
+    ) -> Result<(), Finding> {
+        let parts = reader::parentheses(whole, key, meant, input)?;
+        let read = reader::read(Some(whole), parts.stream(), self, diag);
+        if read.lacks("first") && read.lacks("longest") {
+            diag.push(
+                Finding::new(
+                    quote!(#key #parts),
+                    "`retry` needs `first` or `longest`, the delays between the runs",
+                )
+                .help(format!("`{}`", whole.example)),
+            );
+        }
+        diag.extend(self.contradiction());
+        Ok(())
+    }
+
+    fn contradiction(&self) -> Option<Finding> {
+        let (first, longest) = (self.first.as_ref()?, self.longest.as_ref()?);
+        if first.duration <= longest.duration {
+            return None;
+        }
+        let (at_first, at_most) = (first.text()?, longest.text()?);
+        Some(
+            Finding::new(
+                &first.written,
+                format!("the first delay of `{at_first}` is longer than the longest, `{at_most}`"),
+            )
+            .help(format!(
+                "write `longest = \"{at_first}\"`, or a shorter `first`"
+            )),
+        )
+    }
+}
+
+impl Delay {
+    fn text(&self) -> Option<String> {
+        match literal::literal(&self.written)? {
+            Lit::Str(text) => Some(text.value()),
+            _ => None,
+        }
+    }
+}
+
+/// `retry(first = "2s")` of `"2s"` and `2`, and its options from other brackets. A whole number alone is most likely
+/// meant to be that of the runs.
+fn meant(given: TokenTree) -> Option<String> {
+    let text = match given {
+        TokenTree::Literal(number) if number.to_string().parse::<u32>().is_ok() => {
+            return Some(format!(
+                "`max_attempts = {number}`; the delays are `retry(first = \"200ms\", longest = \"5m\")`"
+            ));
+        }
+        TokenTree::Literal(text) => {
+            let text = syn::parse2::<LitStr>(text.into_token_stream())
+                .ok()?
+                .value();
+            let first = duration::meant(&text, &duration::FIRST_DELAY)?;
+            return Some(format!("`retry(first = \"{first}\")`"));
+        }
+        TokenTree::Group(group) => group.stream().to_string(),
+        _ => return None,
+    };
+    let is_option = ["first =", "longest ="].map(|option| text.starts_with(option));
+    is_option
+        .contains(&true)
+        .then(|| format!("`retry({})`", text.trim()))
+}

@@ -1,0 +1,110 @@
+//! What to suggest for an option that does not exist.
+
+use super::options::{AttrOption, OPTIONS, named};
+use super::suggest::{self, snake_case};
+
+/// Words that name a subscription, which the builder's sources have.
+const SUBSCRIPTION: &[&str] = &[
+    "queue",
+    "queues",
+    "topic",
+    "topics",
+    "subject",
+    "stream",
+    "exchange",
+    "routing_key",
+    "channel",
+];
+
+/// Words for what a handler does unless it has an `own_transaction`.
+const SHARING: &[&str] = &[
+    "share",
+    "shared",
+    "shared_tx",
+    "shared_transaction",
+    "shared_transactions",
+    "share_transaction",
+    "share_transactions",
+];
+
+/// Words that name a setting of the whole inbox, and the method of the builder that sets it.
+const OF_THE_BUILDER: [(&str, &str); 6] = [
+    ("concurrency", "concurrency(4)"),
+    ("workers", "concurrency(4)"),
+    ("prefetch", "prefetch(8)"),
+    ("state", "state(value)"),
+    ("table", "tables(tables)"),
+    ("tables", "tables(tables)"),
+];
+
+/// The option that an unknown word most likely stands for.
+pub(crate) fn meant(options: &'static [AttrOption], word: &str) -> Option<&'static AttrOption> {
+    let word = snake_case(word);
+    options
+        .iter()
+        .find(|option| option.words.contains(&word.as_str()))
+        .or_else(|| {
+            let near = suggest::nearest(&word, options.iter().map(|option| option.name))?;
+            named(options, near)
+        })
+}
+
+/// What to write instead of an option of the attribute that does not exist.
+pub(crate) fn remedy(unknown: &str) -> String {
+    let word = snake_case(unknown);
+    let word = word.as_str();
+    if word == "key" {
+        return r#"write `id = ".."` for what identifies a message, or `order_by = ".."` for what orders messages"#.to_owned();
+    }
+    if SUBSCRIPTION.contains(&word) {
+        return r#"the subscription belongs to the runtime builder; here use `consumer = "..."`"#
+            .to_owned();
+    }
+    if let Some((_, method)) = OF_THE_BUILDER.iter().find(|(name, _)| *name == word) {
+        return format!("this belongs to the runtime builder: `.{method}`");
+    }
+    for whole in OPTIONS {
+        if let Some(part) = named(whole.parts, word) {
+            let others = whole.parts.iter().filter(|other| other.is_required());
+            let examples: Vec<&str> = others
+                .chain([part].into_iter().filter(|part| !part.is_required()))
+                .map(|part| part.example)
+                .collect();
+            return format!("write it as `{}({})`", whole.name, examples.join(", "));
+        }
+    }
+    if SHARING.contains(&word) {
+        return "messages share a transaction unless a handler has `own_transaction = true`"
+            .to_owned();
+    }
+    instead(OPTIONS, word)
+}
+
+/// What to write instead of an option in the parentheses of `whole` that does not exist.
+pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str) -> String {
+    let word = snake_case(unknown);
+    let has_word = |option: &AttrOption| option.words.contains(&word.as_str());
+    let is_outer = |option: &&AttrOption| {
+        option.name != whole.name && (option.name == word || has_word(option))
+    };
+    if !whole.parts.iter().any(has_word)
+        && let Some(outer) = OPTIONS.iter().find(is_outer)
+    {
+        return format!("write it behind the parentheses: `, {}`", outer.example);
+    }
+    instead(whole.parts, &word)
+}
+
+fn instead(options: &'static [AttrOption], word: &str) -> String {
+    match meant(options, word) {
+        Some(meant) if meant.words.contains(&word) => format!("here use `{}`", meant.example),
+        Some(near) => format!("did you mean `{}`?", near.name),
+        None => {
+            let names: Vec<String> = options
+                .iter()
+                .map(|option| format!("`{}`", option.name))
+                .collect();
+            format!("the options are {}", names.join(", "))
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The values of the options, each with its rules.
+
+pub(super) mod consumer;
+pub(super) mod duration;
+pub(super) mod flag;
+pub(super) mod id;
+pub(super) mod isolation;
+pub(super) mod literal;
+pub(super) mod names;
+pub(super) mod number;
+pub(super) mod order;
+pub(super) mod place;
+pub(super) mod root;

@@ -1,0 +1,204 @@
+//! Errors about the option `id`.
+
+use crate::tests::support::{PRODUCER_ID, assert_options};
+
+const ID_SOURCES: &str = r#"the id sources are `"message_id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
+
+#[test]
+fn broker_side_values_are_no_id() {
+    let refused = |name: &str, why: &str| format!("`{name}` cannot identify a message: {why}");
+    let per_delivery =
+        "the broker assigns a new one on every delivery, so no duplicate would be found";
+    let per_attempt = "it is made anew for each request or attempt";
+    let counter = "it counts deliveries, so it differs between two copies of a message";
+    let place = "it names a place in a log, and the same message published again gets another one";
+    for (id, name, why) in [
+        ("delivery_tag", "delivery_tag", per_delivery),
+        ("receipt_handle", "receipt_handle", per_delivery),
+        ("ReceiptHandle", "ReceiptHandle", per_delivery),
+        ("header:delivery-tag", "delivery-tag", per_delivery),
+        ("header:x-request-id", "x-request-id", per_attempt),
+        ("header:traceparent", "traceparent", per_attempt),
+        ("header:x-delivery-count", "x-delivery-count", counter),
+        ("header:x-death", "x-death", counter),
+        (
+            "header:ApproximateReceiveCount",
+            "ApproximateReceiveCount",
+            counter,
+        ),
+        ("attempt", "attempt", counter),
+        ("offset", "offset", place),
+        ("partition", "partition", place),
+        ("sequence", "sequence", place),
+        ("header:Nats-Sequence", "Nats-Sequence", place),
+        (
+            "redelivered",
+            "redelivered",
+            "it changes between deliveries",
+        ),
+        (
+            "received_at",
+            "received_at",
+            "it changes between deliveries",
+        ),
+        ("timestamp", "timestamp", "it is not unique"),
+        ("correlation_id", "correlation_id", "it is not unique"),
+    ] {
+        let literal = format!("\"{id}\"");
+        assert_options(&[(
+            &format!("consumer = \"x\", id = {literal}"),
+            &[(&refused(name, why), PRODUCER_ID, &literal)],
+        )]);
+    }
+}
+
+#[test]
+fn an_id_has_one_of_four_forms() {
+    for (id, headline, help) in [
+        (
+            "mesage_id",
+            "unknown id source `mesage_id`",
+            "did you mean `\"message_id\"`?",
+        ),
+        (
+            "message-id",
+            "unknown id source `message-id`",
+            "did you mean `\"message_id\"`?",
+        ),
+        (
+            "cloud_events",
+            "unknown id source `cloud_events`",
+            "did you mean `\"cloudevents\"`?",
+        ),
+        ("body:/id", "unknown id source `body:/id`", ID_SOURCES),
+        (
+            "Header: x-id",
+            "unknown id source `Header: x-id`",
+            r#"did you mean `"header:x-id"`?"#,
+        ),
+        (
+            "Payload = /Order/Id",
+            "unknown id source `Payload = /Order/Id`",
+            r#"did you mean `"payload:/Order/Id"`?"#,
+        ),
+        (
+            "x-event-id",
+            "unknown id source `x-event-id`",
+            r#"did you mean `"header:x-event-id"`?"#,
+        ),
+        (
+            "/order/id",
+            "unknown id source `/order/id`",
+            r#"did you mean `"payload:/order/id"`?"#,
+        ),
+        ("", "the id source is empty", ID_SOURCES),
+        (
+            "header:",
+            "`header:` needs a header name",
+            r#"`id = "header:x-event-id"`"#,
+        ),
+        (
+            "header:  ",
+            "`header:` needs a header name",
+            r#"`id = "header:x-event-id"`"#,
+        ),
+        (
+            "header",
+            "`header:` needs a header name",
+            r#"`id = "header:x-event-id"`"#,
+        ),
+        (
+            "header: x-id",
+            "the header name starts or ends with white space",
+            r#"`id = "header:x-id"`"#,
+        ),
+        (
+            "payload:",
+            "`payload:` needs a JSON pointer",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload",
+            "`payload:` needs a JSON pointer",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload:id",
+            "a JSON pointer starts with `/`, found `id`",
+            r#"`id = "payload:/id"`"#,
+        ),
+        (
+            "payload:$.order.id",
+            "a JSON pointer starts with `/`, found `$.order.id`",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload:#/order/id",
+            "a JSON pointer starts with `/`, found `#/order/id`",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload: /order/id",
+            "a JSON pointer starts with `/`, found ` /order/id`",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload:/",
+            "a JSON pointer that ends with `/` names a property without a name",
+            r#"`id = "payload:/order/id"`"#,
+        ),
+        (
+            "payload:/order/",
+            "a JSON pointer that ends with `/` names a property without a name",
+            r#"`id = "payload:/order"`"#,
+        ),
+        (
+            "$.order.id",
+            "unknown id source `$.order.id`",
+            r#"did you mean `"payload:/order/id"`?"#,
+        ),
+        (
+            "payload:/a~b~0c~",
+            "a `~` in a JSON pointer is written `~0`",
+            r#"`id = "payload:/a~0b~0c~0"`"#,
+        ),
+    ] {
+        let literal = format!("\"{id}\"");
+        assert_options(&[(
+            &format!("consumer = \"x\", id = {literal}"),
+            &[(headline, help, &literal)],
+        )]);
+    }
+    assert_options(&[(
+        r#"consumer = "x", id = 7"#,
+        &[(
+            "`id` takes a string literal",
+            r#"write `id = "message_id"`"#,
+            "7",
+        )],
+    )]);
+}
+
+#[test]
+fn an_id_that_is_no_literal_is_shown_as_one() {
+    for (value, help) in [
+        ("message_id", r#"write `id = "message_id"`"#),
+        ("IdFrom::CloudEvents", r#"write `id = "cloudevents"`"#),
+        ("header(\"x-id\")", r#"write `id = "header:x-id"`"#),
+        (
+            "IdFrom::Payload(\"/order/id\")",
+            r#"write `id = "payload:/order/id"`"#,
+        ),
+        ("header(NAME)", r#"write `id = "message_id"`"#),
+        ("[\"message_id\"]", r#"write `id = "message_id"`"#),
+    ] {
+        assert_options(&[(
+            &format!("consumer = \"x\", id = {value}"),
+            &[(
+                "`id` takes a string literal, not an expression",
+                help,
+                value,
+            )],
+        )]);
+    }
+}
