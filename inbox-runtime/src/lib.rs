@@ -63,7 +63,6 @@
 pub mod brokers;
 mod configure;
 mod connection;
-pub mod dead_letters;
 mod inbox;
 mod model;
 mod observe;
@@ -78,7 +77,7 @@ pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
 pub use model::RetryPolicy;
 pub use observe::{Condition, Counts, Health, Monitor};
-pub use operate::{PurgePolicy, migrate, migrate_tables};
+pub use operate::{PurgePolicy, dead_letters, migrate, migrate_tables};
 
 #[doc(hidden)]
 pub use inbox_core::__private;

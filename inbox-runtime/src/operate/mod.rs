@@ -1,5 +1,6 @@
 //! What is done to the tables beside the way of a delivery: migrations, the purge, an operator's acts.
 
+pub mod dead_letters;
 mod migrate;
 mod purge;
 

@@ -1,0 +1,86 @@
+//! Deletes a dead letter.
+
+use inbox_core::{DeadLetterEntry, InboxDatabase, Session};
+
+use super::change::{check_name, commit, key_of, log, release};
+use super::error::DeadLetterError;
+use super::store::DeadLetters;
+
+/// What was discarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Discarded {
+    /// The entry as it was.
+    pub entry: DeadLetterEntry,
+    /// Whether counted failures of its message were forgotten with it.
+    pub forgot_failures: bool,
+}
+
+impl<Db: InboxDatabase> DeadLetters<Db> {
+    /// Deletes an entry, its message and the message's counted failures. `by` says who did it, for the log (1 to 255
+    /// bytes). A message that was discarded and comes again is a new message, unless its claim stays (`handler_committed`,
+    /// `collision`): then it is a duplicate. A replay that was queued before goes on.
+    ///
+    /// # Errors
+    ///
+    /// [`DeadLetterError::Unknown`], or a database error.
+    pub async fn discard(&self, id: i64, by: &str) -> Result<Discarded, DeadLetterError> {
+        check_name(by)?;
+        let mut session = None;
+        let discarded = self
+            .change(&mut session, id, |this, session| {
+                Box::pin(this.try_discard(session, id))
+            })
+            .await;
+        release(session).await;
+        let discarded = discarded?;
+        log(&discarded.entry, by, "a dead letter was discarded");
+        Ok(discarded)
+    }
+
+    async fn try_discard(
+        &self,
+        session: &mut Session<Db>,
+        id: i64,
+    ) -> Result<Discarded, DeadLetterError> {
+        let statements = self.statements();
+        let entry = self.find(session, id).await?;
+        // After a replay, the counted failures belong to the replayed message.
+        let key = key_of(&entry).filter(|_| entry.is_open());
+        // The claim keeps others from parking or dead-lettering under this id meanwhile.
+        let is_claimed = match key {
+            Some(key) => self.claim(session, id, key).await?,
+            None => false,
+        };
+        if !is_claimed {
+            self.begin(session).await?;
+        }
+        let mut forgot_failures = false;
+        // Another open entry under this id still needs them to block its message.
+        if let Some(key) = key
+            && Db::dead_letter_beside(session.tx(), statements, key, id)
+                .await?
+                .is_none()
+        {
+            forgot_failures = Db::forget_counted(session.tx(), statements, key).await?;
+        }
+        // A failed replay may have reopened the entry since it was read: then it is the only copy of the message.
+        let now = Db::lock_dead_letter(session.tx(), statements, id)
+            .await?
+            .ok_or(DeadLetterError::Unknown { id })?;
+        if now.is_open() != entry.is_open() {
+            return Err(DeadLetterError::Changed { id });
+        }
+        if !Db::remove_dead_letter(session.tx(), statements, id).await? {
+            return Err(DeadLetterError::Unknown { id });
+        }
+        if let Some(key) = key.filter(|_| is_claimed) {
+            session.withdraw_claim(key).await?;
+        }
+        commit(session, id).await?;
+        Ok(Discarded {
+            entry,
+            forgot_failures,
+        })
+    }
+}
