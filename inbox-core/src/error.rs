@@ -48,7 +48,7 @@ impl HandlerError {
         }
     }
 
-    /// The longest delay that is waited for: ten years.
+    /// The upper limit of a delay: ten years.
     pub const LONGEST_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
     /// The handler failed and asks for the next try no earlier than after `delay`, or after
@@ -89,7 +89,7 @@ impl HandlerError {
         &*self.source
     }
 
-    /// Makes one of whatever a handler returned, keeping the wishes of a `HandlerError` found in its chain.
+    /// Wraps what a handler returned, keeping the delay or rejection of a `HandlerError` found in its chain.
     fn from_returned(error: BoxError) -> Self {
         let error = match error.downcast::<Self>() {
             Ok(own) => return *own,

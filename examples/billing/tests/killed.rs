@@ -71,10 +71,10 @@ async fn every_order_is_charged_once(broker: &str) {
         checked().await.status.success()
     })
     .await;
-    let told = String::from_utf8(checked().await.stdout).unwrap();
+    let printed = String::from_utf8(checked().await.stdout).unwrap();
     assert!(
-        told.ends_with("\nEvery order was charged once and has one receipt.\n"),
-        "{told}"
+        printed.ends_with("\nEvery order was charged once and has one receipt.\n"),
+        "{printed}"
     );
     consumer.kill().await.unwrap();
 }
@@ -96,7 +96,7 @@ async fn every_order_is_charged_once_on_nats() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_told_with_its_remedy() {
+async fn what_is_wrong_is_printed_with_its_remedy() {
     let sandbox = Postgres::fresh(2).await;
     let cases: [(&[&str], &str, &str); 4] = [
         (
@@ -122,8 +122,8 @@ async fn what_is_wrong_is_told_with_its_remedy() {
             .output()
             .await
             .unwrap();
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {told}");
-        assert!(told.contains(part), "{args:?}: {told}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {printed}");
+        assert!(printed.contains(part), "{args:?}: {printed}");
     }
 }

@@ -112,7 +112,7 @@ async fn run(options: &Options) -> Result<bool, String> {
     let broker = MemoryBroker::new();
     let troubles = Arc::new(Troubles::new(broker.clone(), options.crash_after, screen));
     let (stop, _) = watch::channel(());
-    // Two instances of one service, as behind any queue: copies of a message can be in work at the same time.
+    // Two instances of one service, as behind any queue: copies of a message can be in flight at the same time.
     let mut instances = Vec::new();
     for _ in 0..2 {
         let troubles = Arc::clone(&troubles);

@@ -243,7 +243,7 @@ pub(crate) fn hash(payload: &[u8]) -> u64 {
 pub(crate) struct Ledger {
     booked: HashMap<String, i64>,
     /// Ids that an open dead letter holds.
-    held: HashSet<String>,
+    blocked: HashSet<String>,
 }
 
 impl Ledger {
@@ -252,7 +252,7 @@ impl Ledger {
             sqlx::query_as("SELECT order_id, amount_cents FROM ledger")
                 .fetch_all(pool)
                 .await?;
-        let held: Vec<String> = sqlx::query_scalar(
+        let blocked: Vec<String> = sqlx::query_scalar(
             "SELECT message_id FROM inbox_dead_letters \
              WHERE consumer_name = 'billing' AND message_id IS NOT NULL AND replayed_at IS NULL",
         )
@@ -260,15 +260,15 @@ impl Ledger {
         .await?;
         Ok(Self {
             booked: booked.into_iter().collect(),
-            held: held.into_iter().collect(),
+            blocked: blocked.into_iter().collect(),
         })
     }
 
-    /// What an earlier run decided about an id: booked with an amount, or held by a dead letter.
+    /// What an earlier run decided about an id: booked with an amount, or blocked by a dead letter.
     fn fate(&self, id: &str) -> Option<Option<i64>> {
         match self.booked.get(id) {
             Some(amount) => Some(Some(*amount)),
-            None => self.held.contains(id).then_some(None),
+            None => self.blocked.contains(id).then_some(None),
         }
     }
 }

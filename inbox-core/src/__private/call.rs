@@ -63,9 +63,9 @@ begins! {
     begin_14, begin_batch_14(a: A, b: B, c: C, d: D, e: E, f: F, g: G, h: H, i: I, j: J, k: K, l: L, m: M, n: N);
 }
 
-/// What the handler does once it began, or the error that kept it from beginning.
+/// Boxes the handler's future, or the error that kept it from starting.
 ///
-/// Apart from the functions above, for the compiler shows this one to whoever writes a handler that is not `Send`.
+/// Separate from the functions above, because the compiler quotes this one when a handler is not `Send`.
 pub fn run<'a, Running, Returned>(
     begun: Result<Running, CallError>,
     outcome: fn(Returned) -> Called,

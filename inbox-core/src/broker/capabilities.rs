@@ -8,7 +8,7 @@ use std::time::Duration;
 #[non_exhaustive]
 pub struct Capabilities {
     /// The longest delay that the broker itself can put before a redelivery; `None`: it has no delays, and
-    /// the runtime holds the delivery instead. Every delay from zero to this one is kept: one that the broker can only
+    /// the runtime delays or parks the message instead. Every delay from zero to this one is kept: one that the broker can only
     /// grant in steps is rounded up by the adapter.
     pub longest_delay: Option<Duration>,
     /// Whether handing a delivery back uses up a counter that makes the broker drop or move the message.
@@ -19,8 +19,8 @@ pub struct Capabilities {
     pub settle_window: Option<Duration>,
     /// What the broker calls its settle window, for people (RabbitMQ: `consumer_timeout`).
     pub settle_setting: Option<&'static str>,
-    /// How long the broker waits for a sign that a delivery is still in work; `None`: it wants none. The adapter gives these
-    /// signs by itself while the token is unsettled and the assignment lives, so what is in work is never taken away for it.
+    /// How long the broker waits for a sign that a delivery is still in flight; `None`: it wants none. The adapter gives these
+    /// signs by itself while the token is unsettled and the assignment lives, so what is in flight is never taken away for it.
     /// What was left behind comes again only after this time.
     pub lease: Option<Duration>,
     /// Whether every delivery says how often the broker delivered the message before
@@ -181,7 +181,7 @@ pub struct Learned {
     /// What it can do, by its own settings.
     pub capabilities: Capabilities,
     /// Settings of the broker under which messages would be lost, or not be consumed; each finding names the setting, its
-    /// value and the remedy. What can be told from the capabilities is found by the runtime and is not among these.
+    /// value and the remedy. What follows from the capabilities is found by the runtime and is not among these.
     pub problems: Vec<String>,
 }
 

@@ -14,7 +14,7 @@ use crate::error::BoxError;
 /// that goes over the wire is the adapter's choice, within these rules:
 ///
 /// 1. **Nothing is settled whose token is not in a call.** A request that reaches further than its own message goes only as
-///    far as everything before is settled too, by this call or an earlier one. What is still in work ends it.
+///    far as everything before is settled too, by this call or an earlier one. What is still in flight ends it.
 /// 2. **The order in which work ends is any order.** The verdicts of a call are neither sorted nor without gaps.
 /// 3. **Deciding and sending are one step.** Nothing of another call may come between the moment at which the adapter
 ///    decides what a request covers and the moment at which its place on the wire is fixed. The runtime may also drop the
@@ -25,7 +25,7 @@ use crate::error::BoxError;
 /// | broker | a request settles | so the adapter |
 /// |---|---|---|
 /// | AMQP 0-9-1 | one delivery, or (`multiple`) all up to a delivery tag of the channel | acks the run from the lowest unsettled tag on in one frame, the rest one by one; a tag that is settled already would close the channel |
-/// | Kafka | all records of a partition below an offset | keeps, for each partition, which records are done, and commits behind the longest run from the last commit on. A record behind one that is in work is answered `Ok` and goes out when the run reaches it; a hand-back ends the run until the record was read again and is done |
+/// | Kafka | all records of a partition below an offset | keeps, for each partition, which records are done, and commits behind the longest run from the last commit on. A record behind one that is in flight is answered `Ok` and goes out when the run reaches it; a hand-back ends the run until the record was read again and is done |
 /// | SQS | up to ten receipt handles, each with its own result | sends tens, tries again what failed for the server's reasons, and answers each handle by its own result |
 /// | JetStream, Redis | one message each, or a list of them | sends them in one go |
 #[async_trait]
@@ -44,7 +44,7 @@ pub trait Settle: Send + Sync {
     /// Whether this delivery is known to be void, although its assignment lives on: a partition of it went to another
     /// member of the group.
     ///
-    /// Asked before the delivery is started. Whoever is answered `true` neither starts nor settles it.
+    /// Asked before the delivery is started. On `true` the runtime neither starts nor settles it.
     fn is_void(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()
@@ -56,7 +56,7 @@ pub trait Settle: Send + Sync {
 pub struct SettleToken(u64);
 
 impl SettleToken {
-    /// A token with the adapter's own number of the delivery (AMQP: the delivery tag).
+    /// A token with the adapter's own number of the delivery.
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
@@ -73,7 +73,7 @@ impl SettleToken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// The message is done for here: processed, known, or kept as a dead letter.
+    /// The message is finished: processed, known, or kept as a dead letter.
     Ack,
     /// The broker shall deliver it again, no earlier than after `delay` where it can delay.
     HandBack {

@@ -31,7 +31,7 @@ use crate::message::IdSource;
 /// every delivery in an ack, in a hand-back, or keeps it and tries it again from memory. It hands back only
 /// where the broker can delay ([`longest_delay`](Capabilities::longest_delay)), when a
 /// [`settle_window`](Capabilities::settle_window) is half over, and at a shutdown. Where hand-backs are counted against a
-/// message ([`counts_hand_backs`](Capabilities::counts_hand_backs)), none is made for an outage or for a copy in work
+/// message ([`counts_hand_backs`](Capabilities::counts_hand_backs)), none is made for an outage or for a copy in flight
 /// elsewhere. A hand-back is never a rejection: the inbox keeps the dead letters, so the adapter never tells the broker to
 /// drop or to move a message.
 ///
@@ -41,24 +41,24 @@ use crate::message::IdSource;
 /// the problems of [`learn`](Self::learn).
 ///
 /// **Tokens belong to their assignment.** A token that is void, unknown or used settles nothing, neither here nor on the
-/// next assignment: a delivery tag, which starts again with each channel, is no token. The numbers of an adapter are its
+/// next assignment: a delivery tag, which starts again with each channel, cannot serve as a token. The numbers of an adapter are its
 /// own, for example from a counter of the process; a position in a log, which always means the same record, will do.
 ///
 /// **The runtime owns reconnection.** [`Deliveries::next`] answers an error when the assignment is lost, also while the
-/// prefetch is used up, and nothing afterwards; the client library's own recovery is switched off, or its end of a session
-/// is told. From then on [`Settle::settle`] answers [`SettleError::Gone`](crate::SettleError::Gone), and [`Settle::is_gone`] is `true`, so that what
+/// prefetch is used up, and nothing afterwards; the client library's own recovery is switched off, or the end of its session
+/// is reported. From then on [`Settle::settle`] answers [`SettleError::Gone`](crate::SettleError::Gone), and [`Settle::is_gone`] is `true`, so that what
 /// waits is not started any more.
 ///
 /// **Back-pressure is the prefetch.** An assignment never has more than `prefetch` deliveries unsettled, over all
 /// partitions. A client library that fetches more keeps it to itself. A broker that expects polling is polled by the adapter
 /// while nothing is taken.
 ///
-/// **The adapter keeps what is in work.** Where the broker wants signs of life ([`lease`](Capabilities::lease)) a task of
-/// the adapter gives them, at a third of the lease or oftener, while the token is unsettled and the assignment lives. They
+/// **The adapter keeps what is in flight.** Where the broker wants signs of life ([`lease`](Capabilities::lease)) a task of
+/// the adapter gives them, at a third of the lease or more often, while the token is unsettled and the assignment lives. They
 /// end with the assignment, so that the messages of a process that died come again.
 ///
 /// **Several consumers are one delivery.** The runtime runs them all and settles once when the last one is done. When one of
-/// them has parked or buried the message, the delivery is acked in the end and never handed back.
+/// them has parked or dead-lettered the message, the delivery is acked in the end and never handed back.
 ///
 /// **Order** is that of [`Envelope::key`](crate::Envelope::key), for a source that [says so](Capabilities::orders_by_key): messages with one key
 /// run one after another within the process. It ends with a failure: a message that waits for its next attempt lets
@@ -91,7 +91,7 @@ pub trait Source: Send + Sync + 'static {
     /// Asks the broker what it alone knows, such as how long it keeps its messages, and changes nothing there.
     ///
     /// Asked when the inbox is built, and before each [`open`](Self::open): what is wrong by then refuses the start, or
-    /// keeps the source closed until it is mended. The default asks nobody. An adapter that learns nothing beyond its
+    /// keeps the source closed until it is fixed. The default does not contact the broker. An adapter that learns nothing beyond its
     /// [`capabilities`](Self::capabilities) leaves it as it is.
     ///
     /// # Errors
@@ -144,7 +144,7 @@ pub trait Deliveries: Send {
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError>;
 
     /// Stops taking new deliveries, while the ones taken can still be settled. What nobody took goes back to the broker,
-    /// for others to have it at once. Called more than once, it does no more.
+    /// for others to have it at once. Further calls do nothing.
     async fn stop(&mut self) {}
 }
 

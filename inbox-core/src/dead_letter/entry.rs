@@ -24,7 +24,7 @@ pub struct DeadLetterEntry {
     pub handler: Option<String>,
     /// Why: a word of [`DeadLetterReason`](crate::DeadLetterReason), or one of a newer version.
     pub reason: String,
-    /// Why, in words.
+    /// The text of the failure.
     pub failure: String,
     /// How many failures were counted.
     pub attempts: u32,
@@ -67,7 +67,7 @@ impl StoredDeadLetter {
     ///
     /// # Errors
     ///
-    /// When something else than this framework has changed the stored headers.
+    /// When something other than this framework has changed the stored headers.
     pub fn envelope(&self) -> Result<Envelope, InvalidDocument> {
         Envelope::from_document(&self.document, self.payload.clone())
     }

@@ -33,7 +33,7 @@ pub struct DeadLetter<'a> {
     pub envelope: &'a Envelope,
     /// Why.
     pub reason: DeadLetterReason,
-    /// Why, in words.
+    /// The text of the failure.
     pub text: &'a FailureText,
     /// How many failures were counted.
     pub attempts: u32,

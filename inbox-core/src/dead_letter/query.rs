@@ -136,7 +136,7 @@ impl DeadLetterQuery {
         self
     }
 
-    /// Goes on behind this entry, which need not exist any more. A page says which one: its `next`.
+    /// Continues after this entry, which need not exist any more: pass the previous page's `next`.
     #[must_use]
     pub const fn after(mut self, id: i64) -> Self {
         self.after = Some(id);

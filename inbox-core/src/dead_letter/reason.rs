@@ -7,7 +7,7 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// It has no id, or one that cannot be a dedup key.
+    /// It has no id, or one that cannot be used.
     InvalidId,
     /// No handler takes its type.
     UnknownType,
@@ -53,8 +53,8 @@ impl DeadLetterReason {
         }
     }
 
-    /// Whether an entry with this reason stands beside a claim that stays. Such an entry holds no message back: the
-    /// claim does.
+    /// Whether an entry with this reason keeps its claim. Later copies are then duplicates, and are not
+    /// blocked by the entry.
     #[must_use]
     pub const fn leaves_claim(self) -> bool {
         matches!(self, Self::HandlerCommitted | Self::Collision)

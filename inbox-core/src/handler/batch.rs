@@ -177,7 +177,7 @@ pub trait SingleMessage: Sized {
     ///
     /// # Errors
     ///
-    /// The message's.
+    /// Those of [`Message::decode`].
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError>;
 }
 

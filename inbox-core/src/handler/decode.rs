@@ -20,7 +20,7 @@ pub trait Message: Sized {
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] sends the message to the dead letters: no retry can mend its bytes.
+    /// [`DecodeError`] sends the message to the dead letters: no retry can fix its bytes.
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError>;
 }
 

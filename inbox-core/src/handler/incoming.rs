@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::state::StateMap;
 use crate::message::{ConsumerName, Envelope, MessageId, structured_data};
 
-/// What decoding and extractors see of the message in work.
+/// What decoding and extractors see of the message in flight.
 #[derive(Debug, Clone, Copy)]
 pub struct Incoming<'a> {
     envelope: &'a Envelope,

@@ -55,17 +55,16 @@ impl Error for ExtractError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The message's: it becomes a dead letter at once.
+    /// The message is at fault: it becomes a dead letter at once.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// Those of a batch at these positions: each takes the path of a single message, the others are tried without
-    /// them.
+    /// The messages at these positions of a batch cannot be decoded: the batch is tried again without them.
     #[error("some messages of the batch cannot be decoded")]
     DecodeSome(Vec<usize>),
-    /// The configuration's: the message is kept and tried again, never dead-lettered for it.
+    /// The configuration is at fault: the message is kept and tried again, never dead-lettered for it.
     #[error(transparent)]
     Extract(#[from] ExtractError),
-    /// The handler's: counted, retried, and at `max_attempts` a dead letter.
+    /// The handler failed: counted, retried, and at `max_attempts` a dead letter.
     #[error(transparent)]
     Handler(HandlerError),
 }
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_error_has_no_wishes() {
+    fn a_plain_error_asks_for_no_delay_or_rejection() {
         let returned: Result<(), std::fmt::Error> = Err(std::fmt::Error);
         let Err(CallError::Handler(error)) = returned.into_outcome() else {
             panic!("not a handler error")

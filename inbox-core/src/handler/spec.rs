@@ -23,7 +23,7 @@ pub struct HandlerSpec {
     pub on: &'static [&'static str],
     /// The sources it listens to; empty: every source.
     pub from: &'static [&'static str],
-    /// Where the message's identity comes from.
+    /// Where the message id comes from.
     pub id: IdFrom,
     /// How long one call may take. Default 30 s.
     pub timeout: Duration,
@@ -37,7 +37,7 @@ pub struct HandlerSpec {
     /// share one, and when that fails each is tried alone, so that what a handler does outside of its
     /// transaction can happen once more.
     pub own_transaction: bool,
-    /// What orders its messages among each other; `None`: the source's own key, where it has one.
+    /// Where the ordering key comes from; `None`: the source's own key, where it has one.
     pub order_by: Option<OrderBy>,
     /// How many messages one call takes at most; `None`: the handler takes one message.
     pub batch: Option<BatchLimits>,
@@ -89,7 +89,7 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets the identity.
+    /// Sets where the message id comes from.
     #[must_use]
     pub const fn id(mut self, id: IdFrom) -> Self {
         self.id = id;
@@ -124,7 +124,7 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets what orders its messages among each other.
+    /// Sets where the ordering key comes from.
     #[must_use]
     pub const fn order_by(mut self, by: OrderBy) -> Self {
         self.order_by = Some(by);

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The name under which a handler's claims are stored: together with the message id it is the dedup key.
+/// The name under which a handler's claims are stored: messages are deduplicated per consumer.
 ///
 /// 1 to [`ConsumerName::MAX_BYTES`] ASCII letters, digits, `_`, `-` or `.`. The name is persisted identity:
 /// renaming a consumer makes every message new to it.

@@ -18,7 +18,7 @@ impl MessageId {
     ///
     /// # Errors
     ///
-    /// [`InvalidMessageId`] says why it cannot be a dedup key.
+    /// [`InvalidMessageId`] says why it cannot be used.
     pub fn new(id: &str) -> Result<Self, InvalidMessageId> {
         if id.is_empty() {
             Err(InvalidMessageId::Empty)

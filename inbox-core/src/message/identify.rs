@@ -24,7 +24,7 @@ pub enum IdProblem {
         /// The places.
         looked_at: String,
     },
-    /// An id was found, and it cannot be a dedup key.
+    /// An id was found, and it cannot be used.
     #[error("{problem} (from {place})")]
     Invalid {
         /// The place.
@@ -110,7 +110,7 @@ impl Envelope {
         }
     }
 
-    /// The value that orders this message among others, if it has one that is text or an integer.
+    /// The ordering key of this message, if it has one that is text or an integer.
     #[must_use]
     pub fn order_key(&self, by: OrderBy) -> Option<Cow<'_, str>> {
         match by {

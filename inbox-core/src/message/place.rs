@@ -1,6 +1,6 @@
 //! The places in a message that can hold its id or its ordering key.
 
-/// Where the identity of a message comes from. It must be set by the producer and be the same each time the
+/// Where the id of a message comes from. It must be set by the producer and be the same each time the
 /// message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -16,9 +16,9 @@ pub enum IdFrom {
     CloudEvents,
 }
 
-/// What orders messages among each other. Messages with the same value go to one worker, one after another.
+/// Where the ordering key comes from. Messages with the same ordering key go to one worker, one after another.
 ///
-/// A message without the value, or whose value is no text and no integer, is ordered with no other.
+/// A message without the value, or whose value is neither text nor an integer, is not ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderBy {
