@@ -1,7 +1,7 @@
 //! Exactly-once processing of at-least-once messages: a message that a broker delivers any number of times
 //! changes the database once, and is acknowledged only when that change is durable.
 //!
-//! Annotate an async function, register it, run:
+//! The [`guide`] leads from a first handler to production. In short: annotate an async function, register it, run.
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
@@ -63,6 +63,7 @@
 pub mod brokers;
 mod configure;
 mod connection;
+pub mod guide;
 mod inbox;
 mod model;
 mod observe;
