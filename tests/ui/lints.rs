@@ -1,14 +1,15 @@
 //! The attribute adds nothing that a lint of rustc or clippy complains about: clippy finds in handlers what it finds
 //! in the same functions without the attribute.
 
-// clippy sees no test in a helper of tests.
+// clippy does not recognise helpers as test code.
 #![allow(clippy::expect_used)]
 
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
+use std::{env, fs};
 
 const HANDLERS: &str = include_str!("lints/handlers.rs");
 const EDITIONS: [&str; 3] = ["2018", "2021", "2024"];
@@ -36,86 +37,60 @@ fn without_attribute(source: &str) -> String {
     source.lines().map(|text| line(text) + "\n").collect()
 }
 
-fn write(path: &Path, text: &str) {
-    fs::create_dir_all(path.parent().expect("a directory")).expect("a directory for the crate");
-    // An unchanged file keeps its time, and what was built from it.
-    if fs::read_to_string(path).unwrap_or_default() != text {
-        fs::write(path, text).expect("the crate is writable");
-    }
-}
-
-/// Crates with and without the attribute, one for each edition, in a workspace of their own.
-fn crates() -> PathBuf {
-    let root = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("lints");
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let repository = repository.canonicalize().expect("the repository");
-    let mut members = Vec::new();
-    for edition in EDITIONS {
-        for (kind, source) in [
-            ("with", HANDLERS),
-            ("without", &*without_attribute(HANDLERS)),
-        ] {
-            let name = format!("{kind}-{edition}");
-            let manifest = format!(
-                "[package]\nname = \"{name}\"\nversion = \"0.0.0\"\nedition = \"{edition}\"\n\n\
-                 [dependencies]\ninbox-core.workspace = true\nserde.workspace = true\nsqlx.workspace = true\n\
-                 tracing.workspace = true\n"
-            );
-            write(&root.join(&name).join("Cargo.toml"), &manifest);
-            write(&root.join(&name).join("src/lib.rs"), source);
-            members.push(name);
+/// What cargo has built for this test. The flags are those of `tests/run`, so no dependency is built a second time.
+static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["test", "--no-run", "--workspace", "--all-features"]);
+    cargo.args(["--test", env!("CARGO_CRATE_NAME"), "--message-format=json"]);
+    // Cargo sets these for a test, and some build scripts run again when they change.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
         }
     }
-    let manifest = format!(
-        "[workspace]\nresolver = \"3\"\nmembers = {members:?}\n\n[workspace.dependencies]\n\
-         inbox-core = {{ path = {:?}, default-features = false, features = [\"macros\", \"postgres\"] }}\n\
-         serde = {{ version = \"1\", features = [\"derive\"] }}\n\
-         sqlx = {{ version = \"0.9\", default-features = false, features = [\"postgres\"] }}\n\
-         tracing = {{ version = \"0.1\", default-features = false, features = [\"std\", \"attributes\"] }}\n",
-        repository.join("inbox-core"),
-    );
-    write(&root.join("Cargo.toml"), &manifest);
-    // The versions that everything else is tested with.
-    fs::copy(repository.join("Cargo.lock"), root.join("Cargo.lock")).expect("the lock file");
-    root
+    let output = cargo.output().expect("cargo starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    json_lines(&output.stdout)
+});
+
+fn library(name: &str) -> &'static Path {
+    let files: Vec<&str> = ARTIFACTS
+        .iter()
+        .filter(|artifact| artifact["target"]["name"] == name)
+        .filter_map(|artifact| artifact["filenames"].as_array())
+        .flatten()
+        .filter_map(Value::as_str)
+        .filter(|file| file.ends_with(".rmeta"))
+        .collect();
+    assert_eq!(files.len(), 1, "builds of `{name}`: {files:?}");
+    Path::new(files[0])
 }
 
-/// Everything that clippy says, by the name of the crate.
-fn clippy(root: &Path) -> Vec<(String, Value)> {
-    let output = Command::new(env!("CARGO"))
-        .args([
-            "clippy",
-            "--offline",
-            "--workspace",
-            "--message-format=json",
-        ])
-        .env("CARGO_TARGET_DIR", root.join("target"))
-        .env_remove("RUSTFLAGS")
-        .current_dir(root)
-        .output()
-        .expect("cargo clippy starts");
-    assert!(
-        output.status.success(),
-        "cargo clippy: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .filter(|line| line["reason"] == "compiler-message")
-        .map(|mut line| {
-            let name = line["target"]["name"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned();
-            (name, line["message"].take())
-        })
-        .collect()
+fn json_lines(output: &[u8]) -> Vec<Value> {
+    let text = String::from_utf8_lossy(output);
+    let parse = |line| serde_json::from_str(line).expect(&text);
+    text.lines().map(parse).collect()
 }
 
-fn found(messages: &[(String, Value)], name: &str) -> Found {
-    let of_crate = messages.iter().filter(|(of, _)| of == name);
-    let place = |(_, message): &(String, Value)| {
+/// What clippy finds in `source`, as a library called `name`.
+fn clippy(name: &str, source: &str, edition: &str) -> Found {
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.rs"));
+    fs::write(&file, source).expect("the file is writable");
+    let mut clippy = Command::new(Path::new(env!("CARGO")).with_file_name("clippy-driver"));
+    clippy.arg(file).args(["--edition", edition]);
+    clippy.args(["--crate-type=lib", "--emit=metadata", "--error-format=json"]);
+    clippy.args(["--out-dir", env!("CARGO_TARGET_TMPDIR")]);
+    for name in ["inbox_core", "serde", "sqlx", "tracing"] {
+        clippy.arg(format!("--extern={name}={}", library(name).display()));
+    }
+    let folder = library("inbox_core").parent().expect("a folder");
+    clippy.arg(format!("-Ldependency={}", folder.display()));
+    let output = clippy.output().expect("clippy starts");
+    let messages = json_lines(&output.stderr);
+    assert!(output.status.success(), "edition {edition}: {messages:#?}");
+    let place = |message: &Value| {
         let code = message["code"]["code"].as_str()?.to_owned();
         let spans = message["spans"].as_array()?;
         let span = spans.iter().find(|span| span["is_primary"] == true)?;
@@ -133,16 +108,14 @@ fn found(messages: &[(String, Value)], name: &str) -> Found {
             .collect();
         Some((code, span["line_start"].as_u64()?, underlined))
     };
-    of_crate.filter_map(place).collect()
+    messages.iter().filter_map(place).collect()
 }
 
 #[test]
 fn clippy_finds_nothing_in_what_the_attribute_adds() {
-    let root = crates();
-    let messages = clippy(&root);
     for edition in EDITIONS {
-        let with = found(&messages, &format!("with_{edition}"));
-        let without = found(&messages, &format!("without_{edition}"));
+        let with = clippy("with", HANDLERS, edition);
+        let without = clippy("without", &without_attribute(HANDLERS), edition);
         let added: Vec<_> = with
             .difference(&without)
             .filter(|(code, ..)| !OF_RESTRICTION.contains(&code.as_str()))
@@ -153,15 +126,13 @@ fn clippy_finds_nothing_in_what_the_attribute_adds() {
 
 #[test]
 fn clippy_looks_at_the_bodies_of_handlers() {
-    let root = crates();
-    let messages = clippy(&root);
     let line = |text: &str| {
         let line = HANDLERS.lines().position(|line| line.contains(text));
         line.map(|line| line as u64 + 1)
             .expect("a line of the handlers")
     };
     for edition in EDITIONS {
-        let with = found(&messages, &format!("with_{edition}"));
+        let with = clippy("bodies", HANDLERS, edition);
         for (code, text, underlined) in [
             ("unused_variables", "let unused", "unused"),
             ("dead_code", "async fn unused", "unused"),

@@ -31,40 +31,23 @@ const SEVERAL: [(&str, usize); 15] = [
     ("types/transaction_dyn", 2),
 ];
 
+const FOLDERS: [&str; 5] = ["attr", "signature", "types", "body", "register"];
+
 /// The answers are those of the toolchain in `rust-toolchain.toml`.
-fn check(cases: &str) {
-    trybuild::TestCases::new().compile_fail(cases);
-}
-
+///
+/// One set of cases, all of them `compile_fail`: trybuild then checks them in a single run of cargo.
 #[test]
-fn attr() {
-    check("attr/*.rs");
-}
-
-#[test]
-fn signature() {
-    check("signature/*.rs");
-}
-
-#[test]
-fn types() {
-    check("types/*.rs");
-}
-
-#[test]
-fn body() {
-    check("body/*.rs");
-}
-
-#[test]
-fn register() {
-    check("register/*.rs");
+fn each_mistake_gets_its_answer() {
+    let cases = trybuild::TestCases::new();
+    for folder in FOLDERS {
+        cases.compile_fail(format!("{folder}/*.rs"));
+    }
 }
 
 #[test]
 fn one_mistake_is_one_error() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for directory in ["attr", "signature", "types", "body", "register"] {
+    for directory in FOLDERS {
         for entry in fs::read_dir(root.join(directory)).expect("the cases") {
             let path = entry.expect("a case").path();
             if path.extension().is_none_or(|extension| extension != "rs") {
