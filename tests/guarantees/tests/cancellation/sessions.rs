@@ -16,8 +16,8 @@ use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_databas
 use inbox_runtime::{Envelope, InboxDatabase, Isolation, MessageId, Tables};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
+use crate::assertions::{assert_consistent, assert_each_once};
 use crate::inboxes::Wired as _;
-use crate::{assert_consistent, assert_each_once};
 
 /// Polls `future` at most so often, then drops it: at once, or when it would be polled again, which is when what it
 /// waited for has come.
