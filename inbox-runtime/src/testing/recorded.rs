@@ -11,7 +11,7 @@ use inbox_core::{
     SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
-use super::Step;
+use crate::observe::Step;
 
 /// What happened at a source, in order.
 #[derive(Debug, Clone)]

@@ -13,7 +13,7 @@ use super::impaired::{HidesWindow, LosesAck};
 use super::ledger;
 use super::process::{Process, new_runtime};
 use super::rig::{Rig, Setup};
-use crate::testing::Step;
+use crate::observe::Step;
 use crate::testing::patience::Patience;
 
 pub(super) async fn lost_ack<R: Rig>() -> Checked {

@@ -1,11 +1,12 @@
 //! The messages, the handlers and the inbox that all cases use.
 
+use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{
-    BoxError, CallError, DecodeError, Envelope, Handler, HandlerError, HandlerFuture, HandlerSpec,
-    Incoming, Requirements, Source, Tx,
+    BatchLimits, BoxError, CallError, DecodeError, Envelope, Handler, HandlerError, HandlerFuture,
+    HandlerSpec, Incoming, Requirements, Source, Tx,
 };
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::{Semaphore, oneshot};
@@ -96,7 +97,7 @@ impl Handler for Bill {
                     let mut entered = entered.unwrap_or_else(PoisonError::into_inner);
                     entered.push(id.to_owned());
                 }
-                bill("billing", one, tx).await?;
+                bill("billing", slice::from_ref(one), tx).await?;
                 let failure = match id.split('-').next() {
                     Some("slow") => {
                         let permit = self.0.0.permits.acquire().await;
@@ -136,7 +137,7 @@ impl Handler for Notify {
     ) -> HandlerFuture<'a> {
         Box::pin(async move {
             for one in incoming {
-                bill("notifications", one, tx).await?;
+                bill("notifications", slice::from_ref(one), tx).await?;
                 if one.id().as_str().starts_with("torn") && one.attempt() == 1 {
                     return Err(failed("not yet"));
                 }
@@ -146,36 +147,61 @@ impl Handler for Notify {
     }
 }
 
+/// Bills a whole batch in two statements, so that a case with many messages loads the broker and not the ledger.
+#[derive(Debug)]
+pub(super) struct BillBatch;
+
+impl Handler for BillBatch {
+    type Db = Sqlite;
+
+    fn spec(&self) -> HandlerSpec {
+        let limits = BatchLimits::new(64).linger(Duration::from_millis(20));
+        HandlerSpec::new("billing", "conformance::bill_batch").batch(limits)
+    }
+
+    fn requirements(&self, _needs: &mut Requirements) {}
+
+    fn call<'a>(
+        &'a self,
+        incoming: &'a [Incoming<'_>],
+        tx: &'a mut Tx<Sqlite>,
+    ) -> HandlerFuture<'a> {
+        Box::pin(bill("billing", incoming, tx))
+    }
+}
+
 fn failed(error: impl Into<BoxError>) -> CallError {
     CallError::Handler(HandlerError::new(error))
 }
 
+fn amount(incoming: &Incoming<'_>) -> Result<i64, DecodeError> {
+    let body: serde_json::Value =
+        serde_json::from_slice(&incoming.body()).map_err(DecodeError::new)?;
+    body["amount"]
+        .as_i64()
+        .ok_or_else(|| DecodeError::new("no amount"))
+}
+
 async fn bill(
     consumer: &str,
-    incoming: &Incoming<'_>,
+    incoming: &[Incoming<'_>],
     tx: &mut Tx<Sqlite>,
 ) -> Result<(), CallError> {
-    let undecodable = |why: &str| CallError::Decode(DecodeError::new(why));
-    let body: serde_json::Value = serde_json::from_slice(&incoming.body())
-        .map_err(|error| CallError::Decode(DecodeError::new(error)))?;
-    let account = body["account"].as_str();
-    let account = account.ok_or_else(|| undecodable("no account"))?;
-    let amount = body["amount"].as_i64();
-    let amount = amount.ok_or_else(|| undecodable("no amount"))?;
-    let row = "INSERT INTO ledger (consumer, account, amount, message_id, process) \
-               VALUES (?, ?, ?, ?, ?)";
-    sqlx::query(row)
+    let mut orders = Vec::new();
+    for one in incoming {
+        orders.push((one.id().as_str(), amount(one).map_err(CallError::Decode)?));
+    }
+    let rows = "INSERT INTO ledger (consumer, process, message_id, amount) \
+                SELECT ?, ?, value ->> 0, value ->> 1 FROM json_each(?)";
+    sqlx::query(rows)
         .bind(consumer)
-        .bind(account)
-        .bind(amount)
-        .bind(incoming.id().as_str())
         .bind(i64::from(std::process::id()))
+        .bind(serde_json::to_string(&orders).map_err(failed)?)
         .execute(&mut *tx)
         .await
         .map_err(failed)?;
-    sqlx::query("UPDATE accounts SET balance = balance + ? WHERE id = ?")
-        .bind(amount)
-        .bind(account)
+    sqlx::query("UPDATE accounts SET balance = balance + ?")
+        .bind(orders.iter().map(|(_, amount)| amount).sum::<i64>())
         .execute(&mut *tx)
         .await
         .map_err(failed)?;

@@ -6,10 +6,11 @@ use inbox_core::Envelope;
 
 use super::ensure::{Checked, ensure, ensure_eq};
 use super::fixture::Fixture;
-use super::handlers::{Running, inbox, numbered, order, orders, with_notifications};
+use super::handlers::{BillBatch, Running, inbox, numbered, order, orders, with_notifications};
 use super::queue::QUIET;
 use super::rig::{Rig, Setup};
-use crate::testing::Step;
+use crate::Inbox;
+use crate::observe::Step;
 use crate::testing::recorded::Event;
 
 pub(super) async fn ack_after_commit<R: Rig>() -> Checked {
@@ -243,8 +244,10 @@ pub(super) async fn ten_thousand<R: Rig>() -> Checked {
     }
     app.queue.rig.publish(&messages).await?;
     let (source, record) = app.recorded();
-    let inbox = inbox(&app.ledger.pool, source, &app.probe).messages_per_transaction(16);
-    let running = Running::start(inbox.prefetch(64)).await?;
+    let inbox = Inbox::builder(app.ledger.pool.clone())
+        .source("orders", source)
+        .register(BillBatch);
+    let running = Running::start(inbox.prefetch(128)).await?;
     let mut acks = 0;
     // Only progress is required, not speed.
     while acks < ALL {

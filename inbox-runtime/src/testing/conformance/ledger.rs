@@ -36,7 +36,7 @@ impl Ledger {
         let file = folder.0.join("ledger.db");
         let pool = open(&file).await?;
         let tables = "CREATE TABLE ledger (id INTEGER PRIMARY KEY, consumer TEXT NOT NULL, \
-                          account TEXT NOT NULL, amount BIGINT NOT NULL, message_id TEXT NOT NULL, \
+                          amount BIGINT NOT NULL, message_id TEXT NOT NULL, \
                           process BIGINT NOT NULL);
                       CREATE TABLE accounts (id TEXT PRIMARY KEY, balance BIGINT NOT NULL);
                       INSERT INTO accounts (id, balance) VALUES ('acc-1', 0)";

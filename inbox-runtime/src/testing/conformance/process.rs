@@ -10,7 +10,7 @@ use inbox_core::BoxError;
 use super::handlers::{Probe, inbox};
 use super::ledger;
 use super::rig::Rig;
-use crate::testing::Step;
+use crate::observe::Step;
 use crate::testing::patience::Patience;
 
 /// The environment variable that turns the test program into a consumer.
