@@ -125,7 +125,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs one case. `entry` is the path of the module in which [`suite!`] stands (`module_path!()`): processes of their own
+/// Runs one case. `entry` is the path of the module in which `suite!` stands (`module_path!()`): processes of their own
 /// begin at its test `consumer_process`.
 ///
 /// Makes a tokio runtime of its own, and must not be called within one.
@@ -178,7 +178,7 @@ fn print_uncaptured(line: &str) {
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// The body of a test of [`suite!`].
+/// The body of a test of `suite!`.
 ///
 /// # Panics
 ///
@@ -199,7 +199,7 @@ pub fn test<R: Rig>(case: Case, entry: &str) {
     }
 }
 
-/// The body of the test `which_cases_apply` of [`suite!`].
+/// The body of the test `which_cases_apply` of `suite!`.
 ///
 /// # Panics
 ///
@@ -231,7 +231,7 @@ pub fn list_cases<R: Rig>() {
     }
 }
 
-/// The body of the test `consumer_process` of [`suite!`].
+/// The body of the test `consumer_process` of `suite!`.
 ///
 /// # Panics
 ///
