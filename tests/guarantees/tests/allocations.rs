@@ -262,8 +262,8 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
             begin: &begin,
             claims,
         });
-        let (sealed, won) = session.fence_and_commit(&done, next.as_ref()).await;
-        assert!(matches!(sealed, CommitOutcome::Committed));
+        let (outcome, won) = session.fence_and_commit(&done, next.as_ref()).await;
+        assert!(matches!(outcome, CommitOutcome::Committed));
         claimed = won.is_some();
     }
     session.release().await;

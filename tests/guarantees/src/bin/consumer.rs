@@ -38,7 +38,7 @@ on_each_database! {
         say(format_args!("entered {id}"));
         bill!(Db, order, id, tx);
         if orders.killer.as_deref() == Some(id.as_str()) {
-            // In company of whatever else is in work.
+            // Beside whatever else is in work.
             tokio::time::sleep(Duration::from_millis(50)).await;
             die();
         }

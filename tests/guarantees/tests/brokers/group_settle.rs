@@ -1,7 +1,5 @@
 //! Many acks go to RabbitMQ in one frame, and none of them acks what is still in flight.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::Arc;

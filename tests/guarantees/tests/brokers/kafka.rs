@@ -1,7 +1,5 @@
 //! The inbox on a real Kafka: what is committed, and when (cases C19 to C22 and C32).
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,5 @@
 //! The inbox on a real NATS JetStream: what the broker is told, and when.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
-
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

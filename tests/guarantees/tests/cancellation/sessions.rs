@@ -167,8 +167,8 @@ impl<Db: Answering> Bench<Db> {
     }
 }
 
-fn committed(sealed: &CommitOutcome) {
-    assert!(matches!(sealed, CommitOutcome::Committed), "{sealed:?}");
+fn committed(outcome: &CommitOutcome) {
+    assert!(matches!(outcome, CommitOutcome::Committed), "{outcome:?}");
 }
 
 on_each_database! {
@@ -196,8 +196,8 @@ on_each_database! {
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
                 let next = bench.claims(&claims[1..2]);
-                let (sealed, claimed) = session.fence_and_commit(&Done { is_durable, ..done(&[a]) }, Some(&next)).await;
-                committed(&sealed);
+                let (outcome, claimed) = session.fence_and_commit(&Done { is_durable, ..done(&[a]) }, Some(&next)).await;
+                committed(&outcome);
                 claimed.unwrap()?;
                 book(&mut session, &ids[1]).await?;
                 committed(&session.fence_and_commit(&Done { is_durable, ..done(&[b]) }, None).await.0);

@@ -328,7 +328,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_commits_for_all_is_told_or_refused_and_nothing_is_lost() {
+    async fn a_handler_that_commits_for_all_is_reported_or_refused_and_nothing_is_lost() {
         match <Db as Ending>::COMMIT {
             Commit::Refused => is_found(Does::Commit, "attempts_exhausted").await,
             Commit::Ignored => {

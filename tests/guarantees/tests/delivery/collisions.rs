@@ -164,7 +164,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_kept_collision_holds_back_nothing_and_is_open_again_when_it_comes_again() {
+    async fn a_kept_collision_blocks_nothing_and_is_open_again_when_it_comes_again() {
         let sandbox = Db::fresh(10).await;
         let register = || (Dispatch::Alone, charge::handler());
         deliver(&sandbox, register(), true, [order("m-1")]).await;

@@ -398,7 +398,7 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn another_payload_under_a_known_id_is_a_duplicate_and_told_as_an_error() {
+    async fn another_payload_under_a_known_id_is_a_duplicate_and_reported_as_an_error() {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();

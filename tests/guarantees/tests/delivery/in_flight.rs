@@ -148,7 +148,7 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn copies_in_the_hands_of_two_inboxes_are_processed_once() {
-        // Two inboxes share no gate, like two processes: only the claim decides.
+        // Two inboxes do not know what the other has in flight, like two processes: only the claim decides.
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         for number in 0..30 {

@@ -221,11 +221,11 @@ on_databases_with_many_workers! {
         assert_eq!(sandbox.ledger_total().await, 9);
     }
 
-    /// With it, all that has the same order key would wait.
+    /// With it, all that has the same ordering key would wait.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_lane_whose_first_message_does_not_fit_is_done_in_order_while_the_batch_runs() {
+    async fn an_ordering_key_whose_first_message_does_not_fit_is_done_in_order_while_the_batch_runs() {
         let ids = quick_ids(12);
-        let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id).key("lane")));
+        let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id).key("acc-1")));
         let scene = Scene::<Db>::with(messages, |builder| {
             builder.register(InBatches(charge_slowly::handler())).register(charge::handler())
         })

@@ -1,4 +1,4 @@
-//! Messages with the same order key are worked on one after another, by one worker at a time, and nobody else waits
+//! Messages with the same ordering key are worked on one after another, by one worker at a time, and nobody else waits
 //! for them.
 
 use std::collections::{HashMap, HashSet};

@@ -126,7 +126,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         }
     }
 
-    /// m-60 made its neighbours' claims durable with its own: each has its effect or is told.
+    /// m-60 made its neighbours' claims durable with its own: each has its effect or is reported.
     async fn lost_nobody(&self) {
         assert!(
             self.steps.most_in_one_transaction() > 1,
@@ -452,7 +452,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_told_and_nobody_is_lost() {
+    async fn what_a_handler_commits_for_all_is_reported_and_nobody_is_lost() {
         for steps in [
             vec![run("COMMIT")],
             vec![run("COMMIT"), Step::Fail("out of stock")],
@@ -466,7 +466,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_among_savepoints_is_told_and_nobody_is_lost() {
+    async fn what_a_handler_commits_among_savepoints_is_reported_and_nobody_is_lost() {
         let script = some_fail_once().always("m-60", [run("COMMIT")]);
         let crowd = Crowd::of(unhooks::handler(), script, 16).await;
         crowd.deliver(1).await;
@@ -475,7 +475,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_told_although_it_cannot_be_at_once() {
+    async fn what_a_handler_commits_for_all_is_reported_although_it_cannot_be_at_once() {
         let crowd = Crowd::of(unhooks::handler(), commits_for_all(), 16).await;
         let refuse = "CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters BEGIN SELECT RAISE(ABORT, 'not now'); END";
         Sqlite::run(&crowd.sandbox.pool, refuse).await;
@@ -485,7 +485,7 @@ mod on_sqlite {
             })
             .await;
             tokio::time::sleep(Duration::from_millis(500)).await;
-            assert_eq!(crowd.stage.acks("m-60"), 0, "acked and not told");
+            assert_eq!(crowd.stage.acks("m-60"), 0, "acked and not reported");
             Sqlite::run(&crowd.sandbox.pool, "DROP TRIGGER refuse").await;
         };
         tokio::join!(crowd.deliver(1), allowing);
@@ -546,9 +546,9 @@ mod on_postgres {
         crowd.stage.stop().await;
     }
 
-    /// What was taken back before the COMMIT has no claim in it, and goes on; the others are told.
+    /// What was taken back before the COMMIT has no claim in it, and goes on; the others are reported.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_among_savepoints_is_told_and_nobody_is_lost() {
+    async fn what_a_handler_commits_among_savepoints_is_reported_and_nobody_is_lost() {
         for steps in [
             vec![run("COMMIT")],
             vec![run("COMMIT AND CHAIN")],
@@ -578,7 +578,7 @@ mod on_postgres {
 
     /// What one handler commits for all cannot be taken back, and may be half of its neighbours' work.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_told_and_nobody_is_lost() {
+    async fn what_a_handler_commits_for_all_is_reported_and_nobody_is_lost() {
         for steps in [
             vec![run("COMMIT")],
             vec![run("COMMIT AND CHAIN")],
@@ -613,7 +613,7 @@ mod on_postgres {
 
     /// The connection is closed at once, the transaction goes on until the server notices.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_after_its_time_is_told_and_nobody_is_lost() {
+    async fn what_a_handler_commits_after_its_time_is_reported_and_nobody_is_lost() {
         // The server looks after its client every 500 ms: not between the end of the time and the COMMIT.
         let steps = [
             Step::Sleep(Duration::from_millis(250)),
@@ -635,7 +635,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_told_although_it_cannot_be_at_once() {
+    async fn what_a_handler_commits_for_all_is_reported_although_it_cannot_be_at_once() {
         let crowd = Crowd::of(super::postgres::charge::handler(), commits_for_all(), 16).await;
         refuse_dead_letters(&crowd.sandbox, 40).await;
         crowd.deliver(1).await;

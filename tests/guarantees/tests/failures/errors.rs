@@ -577,7 +577,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_outage_that_the_server_tells_counts_nothing() {
+    async fn an_outage_that_the_server_reports_counts_nothing() {
         // Too many connections, shutdown, disk full.
         let script = Script::default().first(
             "m-1",

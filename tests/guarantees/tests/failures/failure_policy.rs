@@ -104,7 +104,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// Another message under the id of one that is parked is acked and told nowhere, where collisions are kept.
+    /// Another message under the id of one that is parked is acked and reported nowhere, where collisions are kept.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_collision_with_a_parked_message_is_kept_where_that_is_asked_for() {
         let sandbox = Db::fresh(6).await;
@@ -134,7 +134,7 @@ on_each_database! {
     /// K16: a message that waited for a consumer which does not take its type any more is a dead letter, and holds its
     /// id like any other: for copies from the broker, for a replay and for a discard.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_of_what_waited_in_vain_holds_its_id() {
+    async fn a_dead_letter_of_what_waited_in_vain_blocks_its_id() {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
@@ -546,7 +546,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_entry_that_is_kept_beside_a_discarded_one_holds_the_id() {
+    async fn an_entry_that_is_kept_beside_a_discarded_one_blocks_the_id() {
         keeps_beside(charge_once::handler()).await;
     }
 
@@ -604,7 +604,7 @@ on_each_database! {
         );
     }
 
-    /// What is down is told so.
+    /// What is down is reported so.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_database_that_is_away_is_not_healthy_because_the_intake_has_no_room() {
         let database = OwnDatabase::<Db>::behind_a_proxy(6).await;
@@ -803,7 +803,7 @@ where
         .unwrap();
     let running = Running::start(inbox);
     broker.publish("orders", order("m-1"));
-    // The first delivery waits in company, the second, a redelivery, alone.
+    // The first delivery waits beside others, the second, a redelivery, alone.
     eventually("a redelivery", || async {
         tries.load(Ordering::SeqCst) == 2
     })
@@ -994,8 +994,8 @@ impl Refusing for sqlx::Sqlite {
         SELECT RAISE(ABORT, 'not now'); END";
 }
 
-/// In a shared transaction too an open dead letter holds its id, whether or not anything is counted.
-async fn held_without_a_count<H: Handler>(handler: H, again: H)
+/// In a shared transaction too an open dead letter blocks its id, whether or not anything is counted.
+async fn blocked_without_a_count<H: Handler>(handler: H, again: H)
 where
     H::Db: ScriptDatabase + TestDatabase,
 {
@@ -1026,13 +1026,13 @@ where
     assert_eq!(
         sandbox.ledger_rows("m-1").await,
         0,
-        "processed and dead: alone it is held back, among others it is run"
+        "processed and dead: alone it is blocked, among others it is run"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_holds_its_id_in_a_shared_transaction_on_postgres() {
-    held_without_a_count(
+async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_postgres() {
+    blocked_without_a_count(
         postgres::charge_once::handler(),
         postgres::charge_once::handler(),
     )
@@ -1040,13 +1040,13 @@ async fn a_dead_letter_without_a_count_holds_its_id_in_a_shared_transaction_on_p
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_holds_its_id_in_a_shared_transaction_on_mysql() {
-    held_without_a_count(mysql::charge_once::handler(), mysql::charge_once::handler()).await;
+async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_mysql() {
+    blocked_without_a_count(mysql::charge_once::handler(), mysql::charge_once::handler()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_holds_its_id_in_a_shared_transaction_on_sqlite() {
-    held_without_a_count(
+async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_sqlite() {
+    blocked_without_a_count(
         sqlite::charge_once::handler(),
         sqlite::charge_once::handler(),
     )

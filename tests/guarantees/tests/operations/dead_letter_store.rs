@@ -429,7 +429,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replayed_message_that_is_held_back_is_open_again_and_an_open_one_stays_as_it_is() {
+    async fn a_replayed_message_that_is_blocked_is_open_again_and_an_open_one_stays_as_it_is() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
@@ -606,7 +606,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replay_of_all_goes_page_by_page_and_tells_what_it_refused() {
+    async fn a_replay_of_all_goes_page_by_page_and_reports_what_it_refused() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;

@@ -249,7 +249,7 @@ async fn ids<Db: TestDatabase>(pool: &Pool<Db>, table: &str) -> Vec<String> {
 }
 
 /// Finds the one problem that contains all of `words`.
-fn assert_told(refused: &BuildError, words: &[&str]) {
+fn assert_reported(refused: &BuildError, words: &[&str]) {
     let found = refused
         .problems()
         .iter()
@@ -286,7 +286,7 @@ on_each_database! {
             }
             let refused = builder.build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_told(&refused, &["`orders`", "14 days", "5 minutes", ".retention("]);
+            assert_reported(&refused, &["`orders`", "14 days", "5 minutes", ".retention("]);
         }
     }
 
@@ -302,7 +302,7 @@ on_each_database! {
         for retention in [Duration::ZERO, Duration::from_secs(59), 1_000_000 * DAY, Duration::MAX] {
             let refused = builder().retention(retention).build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_told(&refused, &["retention(", "without_purge"]);
+            assert_reported(&refused, &["retention(", "without_purge"]);
         }
         let refused = builder()
             .retention(1_000_000 * DAY)
@@ -313,7 +313,7 @@ on_each_database! {
             .unwrap_err();
         assert_eq!(refused.problems().len(), 5, "{refused}");
         for words in [["1000000 days", "retention("], ["`oders`", "redelivery_window"], ["rows(0)", "purge"], ["pause(", "purge"], ["interval(", "purge"]] {
-            assert_told(&refused, &words);
+            assert_reported(&refused, &words);
         }
         // The longest and the shortest that can be meant are numbers like any other to the database.
         for retention in [Duration::from_secs(60), 36_525 * DAY] {

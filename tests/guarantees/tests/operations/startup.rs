@@ -1,4 +1,4 @@
-//! Everything that is wrong is told before the first message, all of it at once.
+//! Everything that is wrong is reported before the first message, all of it at once.
 
 use std::marker::PhantomData;
 use std::num::NonZeroUsize;
@@ -87,7 +87,7 @@ impl Source for Asked {
 }
 
 /// Finds the one problem that contains all of `words`.
-fn assert_told(refused: &BuildError, words: &[&str]) {
+fn assert_reported(refused: &BuildError, words: &[&str]) {
     let found = refused
         .problems()
         .iter()
@@ -127,7 +127,7 @@ on_each_database! {
             source.answers(learned.clone());
             let refused = builder().build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_told(&refused, words);
+            assert_reported(&refused, words);
         }
 
         broker.publish("orders", order("m-1"));
@@ -181,11 +181,11 @@ on_each_database! {
             .await
             .unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_told(&refused, &["`billing`", "::charge`", "::charge_again`", "startup.rs:"]);
+        assert_reported(&refused, &["`billing`", "::charge`", "::charge_again`", "startup.rs:"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_problem_is_told_at_once_with_its_place_and_value() {
+    async fn every_problem_is_reported_at_once_with_its_place_and_value() {
         let sandbox = Db::fresh(3).await;
         Db::run(&sandbox.pool, "DROP TABLE inbox_attempts").await;
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
@@ -220,35 +220,35 @@ on_each_database! {
             .await
             .unwrap_err();
         let here = "startup.rs:";
-        assert_told(&refused, &["two handlers of consumer `billing`", "::charge`", "::charge_again`", here]);
-        assert_told(&refused, &["::with_state`", here, "State<", "Absent"]);
-        assert_told(&refused, &["::from_nowhere`", here, "`oders`", "`orders`"]);
-        assert_told(&refused, &["`by_delivery_count`", here, "`x-delivery-count`"]);
-        assert_told(&refused, &["two sources are named `more`"]);
-        assert_told(&refused, &["source `unnamed`", "no name"]);
-        assert_told(&refused, &["id_scope", "`nobody`"]);
-        assert_told(&refused, &["shared_id_space", "`missing`"]);
-        assert_told(&refused, &["two values of type `u8`"]);
-        assert_told(&refused, &["`OrderPlaced` is ignored", "::charge_again`", here]);
-        assert_told(&refused, &["prefetch(0)"]);
-        assert_told(&refused, &["at most 3 connections", "need 9"]);
-        assert_told(&refused, &["retry delay", "60s", "1s"]);
-        assert_told(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
-        assert_told(&refused, &["transient_runs(0)"]);
+        assert_reported(&refused, &["two handlers of consumer `billing`", "::charge`", "::charge_again`", here]);
+        assert_reported(&refused, &["::with_state`", here, "State<", "Absent"]);
+        assert_reported(&refused, &["::from_nowhere`", here, "`oders`", "`orders`"]);
+        assert_reported(&refused, &["`by_delivery_count`", here, "`x-delivery-count`"]);
+        assert_reported(&refused, &["two sources are named `more`"]);
+        assert_reported(&refused, &["source `unnamed`", "no name"]);
+        assert_reported(&refused, &["id_scope", "`nobody`"]);
+        assert_reported(&refused, &["shared_id_space", "`missing`"]);
+        assert_reported(&refused, &["two values of type `u8`"]);
+        assert_reported(&refused, &["`OrderPlaced` is ignored", "::charge_again`", here]);
+        assert_reported(&refused, &["prefetch(0)"]);
+        assert_reported(&refused, &["at most 3 connections", "need 9"]);
+        assert_reported(&refused, &["retry delay", "60s", "1s"]);
+        assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
+        assert_reported(&refused, &["transient_runs(0)"]);
         for limit in ["claim_timeout(", "commit_timeout(", "grace(", "longest_delay_in_memory(", "broken_after(", "messages_per_transaction("] {
-            assert_told(&refused, &[limit]);
+            assert_reported(&refused, &[limit]);
         }
-        assert_told(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
-        assert_told(&refused, &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"]);
-        assert_told(&refused, &["consumer `stateful` is fed by several sources"]);
+        assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
+        assert_reported(&refused, &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"]);
+        assert_reported(&refused, &["consumer `stateful` is fed by several sources"]);
         // Told of each source with that name, and by the source as well as by the runtime.
         for words in [["source `more`", "\"a/b\""], ["source `orders`", "`deliveryTag`"]] {
             let told = refused.problems().iter().filter(|problem| words.iter().all(|word| problem.contains(word)));
             assert!(told.count() >= 1, "{words:?} in:\n{refused}");
         }
         if Db::MAX_CONCURRENCY.is_some() {
-            assert_told(&refused, &["concurrency(8)", "at most 1"]);
-            assert_told(&refused, &["::serializable`", here, "isolation serializable"]);
+            assert_reported(&refused, &["concurrency(8)", "at most 1"]);
+            assert_reported(&refused, &["::serializable`", here, "isolation serializable"]);
         }
         // The text holds all of it.
         for problem in refused.problems() {
@@ -261,12 +261,12 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let refused = Inbox::builder(sandbox.pool.clone()).build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 2, "{refused}");
-        assert_told(&refused, &["no handler", ".register("]);
-        assert_told(&refused, &["no source", ".source("]);
+        assert_reported(&refused, &["no handler", ".register("]);
+        assert_reported(&refused, &["no source", ".source("]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_source_that_nobody_listens_to_is_told() {
+    async fn a_source_that_nobody_listens_to_is_reported() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
@@ -277,7 +277,7 @@ on_each_database! {
             .await
             .unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_told(&refused, &["`orders`", "no handler listens"]);
+        assert_reported(&refused, &["`orders`", "no handler listens"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -291,7 +291,7 @@ on_each_database! {
             .await
             .unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_told(&refused, &["source", "or\\0ders"]);
+        assert_reported(&refused, &["source", "or\\0ders"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -312,7 +312,7 @@ on_each_database! {
         let refused = builder().build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 4, "{refused}");
         for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages"] {
-            assert_told(&refused, &[table, "does not exist", "migrate_on_start"]);
+            assert_reported(&refused, &[table, "does not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());
         broker.publish_copies("orders", order("m-1"), 2);
@@ -336,7 +336,7 @@ on_each_database! {
         build(1024 * 1024).await.unwrap();
         let refused = build(8_000_000_000).await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_told(&refused, &["`orders`", "8000000000 bytes", "stores at most"]);
+        assert_reported(&refused, &["`orders`", "8000000000 bytes", "stores at most"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -413,7 +413,7 @@ on_each_database! {
             .build()
             .await
             .unwrap_err();
-        assert_told(&refused, &["migrate_on_start", "modified"]);
+        assert_reported(&refused, &["migrate_on_start", "modified"]);
     }
 }
 
@@ -449,7 +449,7 @@ mod postgres_only {
             .build()
             .await
             .unwrap_err();
-        assert_told(&refused, &["client_encoding = LATIN1", "leave the setting"]);
+        assert_reported(&refused, &["client_encoding = LATIN1", "leave the setting"]);
     }
 }
 
@@ -483,7 +483,7 @@ mod sqlite_only {
                 .build()
                 .await
                 .unwrap_err();
-            assert_told(&refused, &["in memory", "open a file"]);
+            assert_reported(&refused, &["in memory", "open a file"]);
         }
     }
 
@@ -519,19 +519,19 @@ mod sqlite_only {
             options.journal_mode(SqliteJournalMode::Off)
         });
         let refused = build(off.await).await.unwrap_err();
-        assert_told(&refused, &["journal_mode = off", "wal"]);
+        assert_reported(&refused, &["journal_mode = off", "wal"]);
         let exclusive = pool(file.with_extension("exclusive"), |options| {
             options
                 .journal_mode(SqliteJournalMode::Wal)
                 .locking_mode(SqliteLockingMode::Exclusive)
         });
         let refused = build(exclusive.await).await.unwrap_err();
-        assert_told(&refused, &["locking_mode = exclusive", "normal"]);
+        assert_reported(&refused, &["locking_mode = exclusive", "normal"]);
     }
 
     /// The journal is deleted without a look at whether its folder keeps that, and would undo the last commit.
     #[tokio::test]
-    async fn a_journal_that_a_power_cut_can_bring_back_is_told() {
+    async fn a_journal_that_a_power_cut_can_bring_back_is_reported() {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = Sqlite::fresh(2).await;
         let file = Path::new(&sandbox.url);
@@ -570,7 +570,7 @@ mod mysql_only {
         let sandbox = MySql::fresh(5).await;
         MySql::run(&sandbox.pool, "ALTER TABLE inbox_attempts ENGINE = MyISAM").await;
         let refused = refusal(&sandbox.pool).await;
-        assert_told(&refused, &["inbox_attempts", "MyISAM", "ENGINE = InnoDB"]);
+        assert_reported(&refused, &["inbox_attempts", "MyISAM", "ENGINE = InnoDB"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -579,7 +579,7 @@ mod mysql_only {
         let older = "ALTER TABLE inbox_processed_messages DROP COLUMN claim_nonce";
         MySql::run(&sandbox.pool, older).await;
         let refused = refusal(&sandbox.pool).await;
-        assert_told(&refused, &["inbox_processed_messages", "claim_nonce"]);
+        assert_reported(&refused, &["inbox_processed_messages", "claim_nonce"]);
     }
 
     /// These are the pool's, whose other users see them too.
@@ -627,7 +627,7 @@ mod mysql_only {
                 .unwrap();
             let refused = refusal(&pool).await;
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_told(&refused, &words);
+            assert_reported(&refused, &words);
         }
     }
 
@@ -645,7 +645,7 @@ mod mysql_only {
     }
 
     #[tokio::test]
-    async fn commits_that_a_crash_can_lose_are_told_at_the_start() {
+    async fn commits_that_a_crash_can_lose_are_reported_at_the_start() {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = MySql::fresh(5).await;
         let flush = "SELECT @@innodb_flush_log_at_trx_commit";

@@ -1,7 +1,6 @@
 //! A handler that ends the inbox transaction, or breaks it and says `Ok`, is never taken for a success: what
-//! the database can prevent is prevented, the rest is found by the fence and told. What a handler can do to its
+//! the database can prevent is prevented, the rest is found by the fence and reported. What a handler can do to its
 //! transaction, and what is left of it then, differs from one database to the next.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
 
@@ -75,7 +74,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         if reasons.is_empty() {
             self.sandbox.assert_stored_once("m-2").await;
         } else {
-            // m-1 made durable what was m-2's too, and a person is told.
+            // m-1 made durable what was m-2's too, and a person is reported.
             assert!(is_shared(), "{reasons:?}");
             assert_eq!(self.reasons("m-1").await, ["handler_committed"]);
             assert_eq!(reasons, ["handler_committed"]);
@@ -101,17 +100,17 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
     }
 
     /// m-1 became durable by its handler's doing.
-    async fn escaped(self, words: &[&str]) {
+    async fn handler_committed(self, words: &[&str]) {
         self.only_dead_letter("handler_committed", words).await;
         self.sandbox.assert_stored_once("m-1").await;
-        assert_eq!(self.runs(), 1, "what escaped was repeated");
+        assert_eq!(self.runs(), 1, "what the handler committed was repeated");
         assert_eq!(self.stage.acks("m-1"), 1);
         // Its redelivery is a duplicate and leaves the entry alone.
         self.stage.broker.clear_log();
         self.stage.publish("m-1");
         self.stage.deliver("m-2").await;
         self.only_dead_letter("handler_committed", words).await;
-        assert_eq!(self.runs(), 1, "what escaped was repeated");
+        assert_eq!(self.runs(), 1, "what the handler committed was repeated");
         self.common().await;
     }
 
@@ -155,7 +154,7 @@ trait Prevention {
     const ANSWERS: [&'static str; 2];
     /// How it refuses a write outside our transaction.
     const TEXT: &'static str;
-    /// What is told of a write in a transaction that the handler began itself, and left open.
+    /// What is reported of a write in a transaction that the handler began itself, and left open.
     const BEGUN: &'static str;
 }
 
@@ -228,7 +227,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_error_of_a_write_after_rollback_is_told() {
+    async fn the_error_of_a_write_after_rollback_is_reported() {
         of([swallow("ROLLBACK"), run(LATE)]).await.after_rollback(1, &[<Db as Prevention>::TEXT]).await;
     }
 
@@ -257,7 +256,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_forgotten_savepoint_is_told_and_nothing_behind_it_is_lost_in_silence() {
+    async fn a_forgotten_savepoint_is_reported_and_nothing_behind_it_is_lost_in_silence() {
         let script = Script::default().always("m-1", [run(LATE)]);
         let trial = Trial::of(Db::fresh(4).await, script, forgets::handler()).await;
         trial.refused(&["a savepoint was neither released nor rolled back"]).await;
@@ -275,7 +274,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_no_escape() {
+    async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_not_the_handlers_commit() {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always(
             "m-1",
@@ -313,15 +312,18 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_of_the_handler_is_told_as_an_escape() {
-        of([run("COMMIT")]).await.escaped(&["COMMIT", ENDED]).await;
+    async fn a_commit_of_the_handler_is_reported() {
+        of([run("COMMIT")])
+            .await
+            .handler_committed(&["COMMIT", ENDED])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn no_write_slips_through_after_commit() {
         let trial = of([run("COMMIT"), swallow(LATE)]).await;
         assert_eq!(trial.answers(), ["", "error 25006"]);
-        trial.escaped(&[ENDED]).await;
+        trial.handler_committed(&[ENDED]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -347,14 +349,14 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn commit_and_chain_is_told_and_what_follows_is_rolled_back() {
+    async fn commit_and_chain_is_reported_and_what_follows_is_rolled_back() {
         let trial = of([run("COMMIT AND CHAIN"), run(LATE)]).await;
         assert_eq!(trial.answers(), ["", ""]);
-        trial.escaped(&[ENDED]).await;
+        trial.handler_committed(&[ENDED]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn rollback_and_chain_is_told_and_what_follows_is_rolled_back() {
+    async fn rollback_and_chain_is_reported_and_what_follows_is_rolled_back() {
         let trial = of([run("ROLLBACK AND CHAIN"), run(LATE)]).await;
         trial.refused(&[ENDED]).await;
     }
@@ -370,14 +372,14 @@ mod on_postgres {
         ])
         .await;
         assert_eq!(trial.answers()[2], "error 25006");
-        trial.escaped(&[ENDED]).await;
+        trial.handler_committed(&[ENDED]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_aborted_transaction_begun_after_commit_hides_no_escape() {
+    async fn an_aborted_transaction_begun_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), run("BEGIN"), swallow("SELECT 1/0")])
             .await
-            .escaped(&[
+            .handler_committed(&[
                 "made the inbox transaction durable itself",
                 "division by zero",
             ])
@@ -385,42 +387,42 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_error_after_commit_hides_no_escape() {
+    async fn an_error_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), Step::Fail("out of stock")])
             .await
-            .escaped(&["out of stock"])
+            .handler_committed(&["out of stock"])
             .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_panic_after_commit_hides_no_escape() {
+    async fn a_panic_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), Step::Panic("index out of bounds")])
             .await
-            .escaped(&["the handler panicked: index out of bounds"])
+            .handler_committed(&["the handler panicked: index out of bounds"])
             .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_time_out_after_commit_hides_no_escape() {
+    async fn a_time_out_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), Step::Sleep(Duration::from_secs(30))])
             .await
-            .escaped(&["did not finish within 1s"])
+            .handler_committed(&["did not finish within 1s"])
             .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_lost_connection_after_commit_hides_no_escape() {
+    async fn a_lost_connection_after_commit_does_not_hide_the_commit() {
         of([
             run("COMMIT"),
             run("SELECT pg_terminate_backend(pg_backend_pid())"),
         ])
         .await
-        .escaped(&["made the inbox transaction durable itself"])
+        .handler_committed(&["made the inbox transaction durable itself"])
         .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_that_cannot_be_stored_at_once_hides_no_escape() {
+    async fn a_dead_letter_that_cannot_be_stored_at_once_does_not_hide_the_commit() {
         let sandbox = Postgres::fresh(4).await;
         let refuse = "CREATE SEQUENCE tries; \
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
@@ -429,11 +431,11 @@ mod on_postgres {
         Postgres::run(&sandbox.pool, refuse).await;
         let script = Script::default().always("m-1", [run("COMMIT"), Step::Fail("half done")]);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
-        trial.escaped(&["COMMIT of its own"]).await;
+        trial.handler_committed(&["COMMIT of its own"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn session_state_set_before_commit_hides_no_escape() {
+    async fn session_state_set_before_commit_does_not_hide_the_commit() {
         let sandbox = Postgres::fresh(4).await;
         let role = sandbox.role().await;
         let steps = [
@@ -443,7 +445,7 @@ mod on_postgres {
         ];
         let script = Script::default().always("m-1", steps);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
-        trial.escaped(&["out of stock"]).await;
+        trial.handler_committed(&["out of stock"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -591,7 +593,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_error_of_a_refused_commit_is_told() {
+    async fn the_error_of_a_refused_commit_is_reported() {
         of([run("COMMIT")]).await.refused(&["XAER_RMFAIL"]).await;
     }
 
@@ -671,7 +673,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_swallowed_deadlock_is_told() {
+    async fn a_swallowed_deadlock_is_reported() {
         let trial = in_conflict(vec![swallow(SECOND)], vec![Step::Fail("second")]).await;
         eventually("a counted failure", || async {
             trial.sandbox.attempts("m-1").await >= 1
@@ -693,7 +695,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_deadlock_that_is_told_is_tried_again_uncounted() {
+    async fn a_deadlock_that_is_reported_is_tried_again_uncounted() {
         let trial = in_conflict(
             vec![run(SECOND)],
             vec![Step::Sleep(Duration::from_millis(300))],
@@ -796,7 +798,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_error_of_a_refused_commit_is_told() {
+    async fn the_error_of_a_refused_commit_is_reported() {
         of([run("COMMIT")])
             .await
             .refused(&["constraint failed"])

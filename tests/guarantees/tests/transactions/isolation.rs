@@ -1,5 +1,4 @@
 //! The promise at each isolation level that a handler can ask for.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -189,7 +188,7 @@ macro_rules! at_level {
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            async fn a_dead_letter_that_is_kept_while_its_claim_is_waited_for_holds_the_id() {
+            async fn a_dead_letter_that_is_kept_while_its_claim_is_waited_for_blocks_the_id() {
                 // Where one may write at a time, nobody can forget anything while the letter is kept.
                 let writes_alone = <$Db as InboxDatabase>::MAX_CONCURRENCY == Some(1);
                 for is_forgotten in [false, true]

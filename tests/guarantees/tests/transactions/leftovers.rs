@@ -1,6 +1,5 @@
 //! What a handler leaves half-done on its session decides about no message: not about its own, and not about the
 //! one that comes next.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use futures_util::StreamExt as _;
 use inbox_guarantees::dispatch::is_shared;
@@ -303,7 +302,7 @@ async fn a_savepoint_in_a_transaction_that_has_failed_is_a_failure_that_counts()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_escape_before_a_savepoint_that_fails_is_told() {
+async fn a_handlers_commit_before_a_savepoint_that_fails_is_reported() {
     let sandbox = Postgres::fresh(2).await;
     let script = Script::default().always("m-1", [run("COMMIT")]);
     let stage = stage(&sandbox, script, halves::handler()).await;
@@ -409,12 +408,12 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_whose_claim_cannot_be_withdrawn_is_not_put_aside_on_postgres() {
+async fn a_message_whose_claim_cannot_be_withdrawn_is_not_dead_lettered_on_postgres() {
     kept(postgres::charge::handler(), ignores_on_postgres("DELETE")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_whose_claim_cannot_be_withdrawn_is_not_put_aside_on_sqlite() {
+async fn a_message_whose_claim_cannot_be_withdrawn_is_not_dead_lettered_on_sqlite() {
     kept(sqlite::charge::handler(), ignores_on_sqlite("DELETE")).await;
 }
 

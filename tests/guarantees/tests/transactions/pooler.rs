@@ -1,6 +1,5 @@
 //! C14: behind PgBouncer in transaction mode, with the settings that the documentation asks for: each transaction has
 //! another session of the server, of which there are two.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
 
@@ -164,7 +163,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failure_is_counted_and_an_escape_is_told() {
+async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
     let broker = MemoryBroker::new();

@@ -1,5 +1,4 @@
 //! How often the inbox asks the database, exactly: what a message costs besides the statements of its handler.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
