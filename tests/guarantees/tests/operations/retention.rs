@@ -157,7 +157,7 @@ impl Aging for Sqlite {
 
     const DAWDLE: &str = "
         CREATE TRIGGER dawdle AFTER DELETE ON inbox_processed_messages BEGIN
-            SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000000) SELECT i FROM n);
+            SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 400000) SELECT i FROM n);
         END;";
 
     async fn is_purging(pool: &Pool<Self>) -> bool {
