@@ -25,9 +25,9 @@ use tokio::sync::{Notify, oneshot};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// What the statements of the framework take more than those that one writes by hand: measured 10.3. They say more, in
+/// What the statements of the framework take more than those that one writes by hand: measured 8.3. They say more, in
 /// one text, and seven are the driver's description of an answer that by hand nobody asks for: what is known of the message.
-const STATEMENTS: f64 = 11.0;
+const STATEMENTS: f64 = 9.0;
 
 /// What the runtime takes besides its statements, from the source to the ack: measured 5.0, of which
 /// three are this test's source. These bounds may only go down.

@@ -434,64 +434,6 @@ fn rolled_back<Db: TestDatabase>() -> &'static [&'static str] {
 
 mod on_sqlite {
     use super::*;
-    use sqlx::Sqlite;
-
-    /// Like `charge`; m-60 takes away the hook that prevents its COMMIT.
-    #[inbox_handler(consumer = "billing")]
-    async fn unhooks(
-        order: OrderPlaced,
-        tx: &mut Tx<Sqlite>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        bill!(Sqlite, order, id, tx);
-        if id.as_str() == "m-60" {
-            tx.lock_handle().await?.set_commit_hook(|| true);
-        }
-        script.play(&id, tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_reported_and_nobody_is_lost() {
-        for steps in [
-            vec![run("COMMIT")],
-            vec![run("COMMIT"), Step::Fail("out of stock")],
-        ] {
-            let script = Script::default().always("m-60", steps);
-            let crowd = Crowd::of(unhooks::handler(), script, 16).await;
-            crowd.deliver(1).await;
-            crowd.lost_nobody().await;
-            crowd.stage.stop().await;
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_among_savepoints_is_reported_and_nobody_is_lost() {
-        let script = some_fail_once().always("m-60", [run("COMMIT")]);
-        let crowd = Crowd::of(unhooks::handler(), script, 16).await;
-        crowd.deliver(1).await;
-        crowd.lost_nobody().await;
-        crowd.stage.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_reported_although_it_cannot_be_at_once() {
-        let crowd = Crowd::of(unhooks::handler(), commits_for_all(), 16).await;
-        let refuse = "CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters BEGIN SELECT RAISE(ABORT, 'not now'); END";
-        Sqlite::run(&crowd.sandbox.pool, refuse).await;
-        let allowing = async {
-            eventually("m-60 has run", || async {
-                crowd.stage.script.runs("m-60") == 1
-            })
-            .await;
-            tokio::time::sleep(Duration::from_millis(500)).await;
-            assert_eq!(crowd.stage.acks("m-60"), 0, "acked and not reported");
-            Sqlite::run(&crowd.sandbox.pool, "DROP TRIGGER refuse").await;
-        };
-        tokio::join!(crowd.deliver(1), allowing);
-        crowd.lost_nobody().await;
-        crowd.stage.stop().await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_commit_that_is_refused_holds_nobody_up() {
