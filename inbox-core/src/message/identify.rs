@@ -112,7 +112,7 @@ impl Envelope {
 
     /// The ordering key of this message, if it has one that is text or an integer.
     #[must_use]
-    pub fn order_key(&self, by: OrderBy) -> Option<Cow<'_, str>> {
+    pub fn ordering_key(&self, by: OrderBy) -> Option<Cow<'_, str>> {
         match by {
             OrderBy::Key => self.key.as_deref().map(Cow::Borrowed),
             OrderBy::Header(name) => self.header_text(name).ok().flatten(),

@@ -17,7 +17,7 @@ pub(super) fn job<Db: InboxDatabase>(
     let by_source = route.capabilities.orders_by_key.then_some(OrderBy::Key);
     let ordering_key = tasks.iter().find_map(|task| {
         let by = task.handler.as_ref().ok()?.spec.order_by.or(by_source)?;
-        Some(OrderingKey::of(&delivery.envelope.order_key(by)?))
+        Some(OrderingKey::of(&delivery.envelope.ordering_key(by)?))
     });
     let is_redelivered = delivery.redelivered || delivery.earlier_deliveries > Some(0);
     Job {
