@@ -39,6 +39,17 @@ pub struct State {
 }
 
 impl State {
+    async fn set_hooks(&self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+        let may_commit = Arc::clone(&self.may_commit);
+        let is_interrupted = Arc::clone(&self.is_interrupted);
+        let mut handle = conn.lock_handle().await?;
+        handle.set_commit_hook(move || may_commit.load(Ordering::Acquire));
+        handle.set_progress_handler(PROGRESS_STEP, move || {
+            !is_interrupted.load(Ordering::Acquire)
+        });
+        Ok(())
+    }
+
     /// Lets `work` commit. If this future is dropped, so is the session.
     async fn allowing_commits<T>(&self, work: impl Future<Output = T>) -> T {
         self.may_commit.store(true, Ordering::Release);
@@ -65,13 +76,7 @@ impl Sessions for Sqlite {
             is_spent: false,
             sent_commit: false,
         };
-        let may_commit = Arc::clone(&state.may_commit);
-        let is_interrupted = Arc::clone(&state.is_interrupted);
-        let mut handle = conn.lock_handle().await?;
-        handle.set_commit_hook(move || may_commit.load(Ordering::Acquire));
-        handle.set_progress_handler(PROGRESS_STEP, move || {
-            !is_interrupted.load(Ordering::Acquire)
-        });
+        state.set_hooks(conn).await?;
         Ok(state)
     }
 
@@ -95,6 +100,8 @@ impl Sessions for Sqlite {
         state: &mut State,
     ) -> sqlx::Result<()> {
         if std::mem::take(&mut state.is_dirty) {
+            // A handler may have limited a query with a progress handler of its own.
+            state.set_hooks(conn).await?;
             let restored = state.allowing_commits(state.baseline.restore(conn)).await;
             state.is_spent = !matches!(restored, Ok(true));
         }
