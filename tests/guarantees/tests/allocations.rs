@@ -137,6 +137,8 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         .concurrency(1)
         .prefetch(16)
         .messages_per_transaction(1)
+        // What a poll allocates would grow with the time that the machine takes.
+        .poll_interval(Duration::from_secs(3600))
         .without_purge();
     let inbox = inbox.build().await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();

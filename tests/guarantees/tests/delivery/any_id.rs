@@ -125,7 +125,7 @@ on_each_database! {
             let broker = MemoryBroker::new();
             for _ in 0..2 {
                 for id in &ids {
-                    broker.publish("orders", order(id));
+                    broker.publish("orders", order(id).message_type(id).correlation_id(id));
                 }
                 broker.shuffle("orders", seed);
             }
