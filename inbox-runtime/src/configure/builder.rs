@@ -220,8 +220,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// statements with parameters need a transaction.
     ///
     /// What it costs: statements are prepared anew for each transaction, and claims have a round trip of their own. And
-    /// what a handler does after it ended our transaction itself is not prevented from being durable, only found
-    /// out: the message becomes a dead letter (`handler_committed`).
+    /// what a handler does after it ended our transaction itself is durable. After a raw COMMIT the message becomes
+    /// a dead letter (`handler_committed`); after a raw ROLLBACK it is retried, and those writes are repeated.
     pub const fn behind_transaction_pooler(mut self) -> Self {
         self.config.settings.behind_pooler = true;
         self
@@ -316,7 +316,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// [`BuildError`] lists every problem at once: handlers that take the same messages, missing state, unknown
     /// sources, identities that a broker makes up, sizes that do not fit, tables that are missing or older than
-    /// this version, settings under which a commit is not durable.
+    /// this version, settings that break the guarantee. Settings that only weaken durability are logged as warnings.
     pub async fn build(self) -> Result<Inbox<Db>, BuildError> {
         build(self.config).await
     }

@@ -1,4 +1,4 @@
-//! Whose fault was it? The one place that decides whether a failure costs a message an attempt.
+//! Whose fault was it? Decides whether a failure costs a message an attempt.
 
 use std::time::Duration;
 

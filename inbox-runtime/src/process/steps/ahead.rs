@@ -1,4 +1,6 @@
 //! Under backlog, the round trip that ends one transaction also begins the next and makes its claims.
+//!
+//! A database that cannot do that leaves them unanswered, and the group is claimed as usual.
 
 use std::sync::Arc;
 use std::time::Duration;

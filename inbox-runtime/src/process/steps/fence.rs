@@ -1,7 +1,7 @@
 //! Step 4, fence: proves that the open transaction is still the one that made the claims. `Ok` from a handler does not.
 //!
-//! The database runs the proof in the round trip of COMMIT, which does not happen if the proof fails. Here is what has
-//! to be proven, and what each answer says about the handler.
+//! The database runs the proof right before COMMIT, which does not happen if it fails (the core's `db/*/commit.rs`).
+//! Here is what has to be proven, and what each answer says about the handler.
 
 use inbox_core::{
     ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Session,
