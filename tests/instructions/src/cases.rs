@@ -89,6 +89,7 @@ impl Case {
             .ignore(["OrderSeen"])
             .messages_per_transaction(if self == Self::Shared { 4 } else { 1 })
             .prefetch(64)
+            .poll_interval(std::time::Duration::from_secs(3600)) // Or a slow machine would count more polls.
             .without_purge()
             .build()
             .await
