@@ -470,6 +470,40 @@ mod on_sqlite {
     use inbox_runtime::{Envelope, Verdict};
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 
+    /// Limits its queries with a progress handler, whose time is up when the next message comes.
+    #[inbox_handler(consumer = "billing", max_attempts = 1)]
+    async fn limits_itself(
+        order: OrderPlaced,
+        tx: &mut Tx<Sqlite>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        script.play(&id, tx).await?;
+        bill!(Sqlite, order, id, tx);
+        if id.as_str() == "m-1" {
+            let has_time = move || script.runs("m-2") == 0;
+            tx.lock_handle().await?.set_progress_handler(1, has_time);
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_progress_handler_of_a_handler_ends_with_its_message() {
+        let sandbox = Sqlite::fresh(2).await;
+        let stage = Stage::start(
+            &sandbox.pool,
+            Script::default(),
+            limits_itself::handler(),
+            |builder| builder,
+        )
+        .await;
+        stage.deliver("m-1").await;
+        stage.deliver("m-2").await;
+        sandbox.assert_stored_once("m-2").await;
+        assert_eq!(stage.script.runs("m-2"), 1);
+        stage.stop().await;
+    }
+
     /// SQLite cannot take these back, so the session is closed, and nobody else sees them.
     #[tokio::test(flavor = "multi_thread")]
     async fn settings_and_databases_of_a_handler_end_with_its_message() {
