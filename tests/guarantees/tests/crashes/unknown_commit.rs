@@ -15,7 +15,8 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::testing::Patience;
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, Verdict, inbox_handler,
+    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, State, Tx, Verdict,
+    inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres};
@@ -74,15 +75,14 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     );
 }
 
-/// The claim was found before the broker was asked for anything. Only with acks after a flush it is handed back once:
-/// the session that found the claim cannot flush what a lost one committed.
-fn assert_acked_at_once(broker: &MemoryBroker) {
+/// The claim was found before the broker was asked for anything. With acks after a flush the message takes a second
+/// pass, as a duplicate: the session that found the claim cannot flush what a lost one committed.
+fn assert_acked_at_once(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
     let verdicts: Vec<_> = settled.iter().map(|settled| settled.verdict).collect();
-    let hand_backs = usize::from(dispatch::acks_after_a_flush());
-    assert_eq!(verdicts.len(), 1 + hand_backs, "{settled:?}");
-    assert_eq!(verdicts.last(), Some(&Verdict::Ack), "{settled:?}");
-    assert_eq!(acks(broker), 1, "{settled:?}");
+    assert_eq!(verdicts, [Verdict::Ack], "{settled:?}");
+    let second_passes = u64::from(dispatch::acks_after_a_flush());
+    assert_eq!(monitor.total().duplicates, second_passes);
 }
 
 on_each_server! {
@@ -145,11 +145,12 @@ on_each_server! {
         let inbox = builder(pool, &broker, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::CutAfter]);
         broker.publish("orders", order("m-1"));
+        let monitor = inbox.monitor();
         let running = Running::start(inbox);
 
         all_acked(&broker).await;
         assert_eq!(proxy.struck(), 1);
-        assert_acked_at_once(&broker);
+        assert_acked_at_once(&broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -183,6 +184,7 @@ on_each_server! {
         let inbox = builder(pool, &broker, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::FreezeAfter]);
         broker.publish("orders", order("m-1"));
+        let monitor = inbox.monitor();
         let running = Running::start(inbox);
         eventually("the commit is executed", || async {
             sandbox.claims("m-1").await == 1
@@ -193,7 +195,7 @@ on_each_server! {
             "settled although COMMIT has no answer"
         );
         all_acked(&broker).await;
-        assert_acked_at_once(&broker);
+        assert_acked_at_once(&broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
