@@ -7,8 +7,9 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use inbox_runtime::testing::{Patience, Step};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 /// How long a test waits for something that a child process says.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -74,12 +75,24 @@ fn signal(process: u32, signal: &str) {
         .status();
 }
 
+/// Reads all the time, also while no test listens: a full pipe would stop the process in the middle of a transaction.
+fn lines_of(output: ChildStdout) -> UnboundedReceiver<String> {
+    let (sender, receiver) = unbounded_channel();
+    tokio::spawn(async move {
+        let mut lines = BufReader::new(output).lines();
+        while let Ok(Some(line)) = lines.next_line().await {
+            let _ = sender.send(line);
+        }
+    });
+    receiver
+}
+
 /// A running child process.
 #[derive(Debug)]
 pub struct Consumer {
     process: Child,
     input: Option<ChildStdin>,
-    output: Lines<BufReader<ChildStdout>>,
+    output: UnboundedReceiver<String>,
     said: Vec<String>,
 }
 
@@ -104,7 +117,7 @@ impl Consumer {
         Self {
             process,
             input,
-            output: BufReader::new(output).lines(),
+            output: lines_of(output),
             said: Vec::new(),
         }
     }
@@ -116,7 +129,7 @@ impl Consumer {
     /// When it does not.
     pub async fn until(&mut self, line: &str) {
         let waiting = async {
-            while let Ok(Some(said)) = self.output.next_line().await {
+            while let Some(said) = self.output.recv().await {
                 let found = said == line;
                 self.said.push(said);
                 if found {
@@ -138,7 +151,7 @@ impl Consumer {
         let mut found = 0;
         let waiting = async {
             while found < lines
-                && let Ok(Some(said)) = self.output.next_line().await
+                && let Some(said) = self.output.recv().await
             {
                 found += usize::from(said.starts_with(start));
                 self.said.push(said);
@@ -150,14 +163,14 @@ impl Consumer {
 
     /// What the process says next; `None` when it is dead. Can be cancelled.
     pub async fn next_line(&mut self) -> Option<String> {
-        self.output.next_line().await.ok().flatten()
+        self.output.recv().await
     }
 
     /// What the process says within this time.
     pub async fn says_within(&mut self, time: Duration) -> Vec<String> {
         let before = self.said.len();
         let listening = async {
-            while let Ok(Some(said)) = self.output.next_line().await {
+            while let Some(said) = self.output.recv().await {
                 self.said.push(said);
             }
         };
@@ -259,7 +272,7 @@ impl Consumer {
 
     async fn end(&mut self) -> ExitStatus {
         let ending = async {
-            while let Ok(Some(line)) = self.output.next_line().await {
+            while let Some(line) = self.output.recv().await {
                 self.said.push(line);
             }
             self.process.wait().await
