@@ -1,4 +1,6 @@
-//! A test's database on MariaDB.
+//! A test's database on MariaDB or MySQL.
+//!
+//! Where their SQL differs, tests write both: only MariaDB runs `/*M! .. */`, and only MySQL `/*!80000 .. */`.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ impl Sandbox<MySql> {
         let server: MySqlConnectOptions = address.parse().expect("the server's address is none");
         let name = unique("t");
         let create = format!("CREATE DATABASE {name}");
-        let mut conn = server.connect().await.expect("MariaDB does not answer");
+        let mut conn = server.connect().await.expect("the server does not answer");
         conn.execute(sqlx::raw_sql(AssertSqlSafe(create)))
             .await
             .expect("no test database");
@@ -37,9 +39,14 @@ impl Sandbox<MySql> {
             folder: TemporaryFolder(None),
         }
     }
+
+    /// Whether the server is MariaDB, and not MySQL.
+    pub async fn is_mariadb(&self) -> bool {
+        MySql::number(&self.pool, "SELECT VERSION() LIKE '%MariaDB%'").await == 1
+    }
 }
 
-/// A pool on a database of MariaDB.
+/// A pool on a database of MariaDB or MySQL.
 ///
 /// # Panics
 ///
@@ -71,7 +78,7 @@ impl TestDatabase for MySql {
     async fn until_one_waits(pool: &Pool<Self>) {
         // The server's own list of locks is a copy that gets old while one looks at it often. Nothing else takes as long.
         let waiting = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() \
-                       AND ID <> CONNECTION_ID() AND INFO IS NOT NULL AND TIME_MS > 200";
+                       AND ID <> CONNECTION_ID() AND INFO IS NOT NULL AND /*M! TIME_MS > 200 */ /*!80000 TIME > 1 */";
         eventually("a session waits for another", || async {
             Self::number(pool, waiting).await > 0
         })
@@ -113,13 +120,20 @@ impl TestDatabase for MySql {
             conn.execute("UPDATE accounts SET balance = balance")
                 .await
                 .expect("a connection that can write");
+            // Refused inside a transaction.
+            conn.execute("SET TRANSACTION READ WRITE; COMMIT")
+                .await
+                .expect("a connection outside any transaction");
             let state: String = sqlx::query_scalar(
-                "SELECT CONCAT_WS(' ', @@in_transaction, @@autocommit, @@tx_read_only)",
+                "SELECT CONCAT_WS(' ', @@autocommit + 0, /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ + 0)",
             )
             .fetch_one(&mut *conn)
             .await
             .expect("the session's state");
-            assert_eq!(state, "0 ON OFF", "a pooled connection is in a transaction");
+            assert_eq!(
+                state, "1 0",
+                "autocommit and read-only of a pooled connection"
+            );
             all.push(conn);
         }
         drop(all);
@@ -132,12 +146,15 @@ impl TestDatabase for MySql {
             assert!(patience.is_left(), "a transaction is open on the server");
             is_free = conn
                 .execute(sqlx::raw_sql(
-                    "LOCK TABLES accounts WRITE, ledger WRITE, inbox_processed_messages WRITE, \
-                     inbox_attempts WRITE, inbox_dead_letters WRITE WAIT 1",
+                    "SET lock_wait_timeout = 1; \
+                     LOCK TABLES accounts WRITE, ledger WRITE, inbox_processed_messages WRITE, \
+                     inbox_attempts WRITE, inbox_dead_letters WRITE",
                 ))
                 .await
                 .is_ok();
         }
-        conn.execute("UNLOCK TABLES").await.expect("free tables");
+        conn.execute("UNLOCK TABLES; SET lock_wait_timeout = DEFAULT")
+            .await
+            .expect("free tables");
     }
 }

@@ -232,13 +232,18 @@ async fn set(database: &OwnDatabase<Postgres>, setting: &str) {
 impl Stalling for MySql {
     async fn stall(database: &OwnDatabase<Self>) -> PoolConnection<Self> {
         let mut conn = database.sandbox.pool.acquire().await.unwrap();
-        for stage in ["BACKUP STAGE START", "BACKUP STAGE BLOCK_COMMIT"] {
-            conn.execute(stage).await.unwrap();
-        }
+        let stall = if database.sandbox.is_mariadb().await {
+            "BACKUP STAGE START; BACKUP STAGE BLOCK_COMMIT"
+        } else {
+            // Commits wait for a replica, and there is none.
+            "INSTALL PLUGIN rpl_semi_sync_source SONAME 'semisync_source.so'; \
+             SET GLOBAL rpl_semi_sync_source_timeout = 600000, GLOBAL rpl_semi_sync_source_enabled = ON"
+        };
+        conn.execute(stall).await.unwrap();
         conn
     }
 
-    // It ended with its session.
+    // It ended with the server.
     async fn go_on(_database: &OwnDatabase<Self>) {}
 
     const STALLED: &str =

@@ -528,14 +528,16 @@ mod language {
             text.contains("existiert nicht"),
             "the server speaks no German: {text}"
         );
-        // As with PostgreSQL.
+        // As with PostgreSQL: a table of MyISAM is not rolled back.
         let speak = |sequence: &str, table: &str| {
             format!(
-                "CREATE SEQUENCE {sequence};
-                 CREATE TRIGGER speak_of_{sequence} BEFORE INSERT ON {table} FOR EACH ROW CASE NEXTVAL({sequence})
+                "CREATE TABLE {sequence} ENGINE = MyISAM SELECT 0 AS n;
+                 CREATE TRIGGER speak_of_{sequence} BEFORE INSERT ON {table} FOR EACH ROW BEGIN
+                 UPDATE {sequence} SET n = n + 1;
+                 CASE (SELECT n FROM {sequence})
                  WHEN 1 THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205, MESSAGE_TEXT = 'Die Zeile ist in Arbeit';
                  WHEN 2 THEN SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'Eine Verklemmung';
-                 ELSE BEGIN END; END CASE;"
+                 ELSE BEGIN END; END CASE; END;"
             )
         };
         let speak = speak("claims", "inbox_processed_messages") + &speak("work", "ledger");

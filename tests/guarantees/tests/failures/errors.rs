@@ -375,7 +375,7 @@ impl Long for sqlx::Postgres {
 
 impl Long for sqlx::MySql {
     // SLEEP would notice by itself that its client is gone.
-    const STATEMENT: &'static str = "SELECT BENCHMARK(1000000000000, MD5('a'))";
+    const STATEMENT: &'static str = "SELECT BENCHMARK(1000000000000, SHA2('a', 256))";
 }
 
 impl Long for sqlx::Sqlite {
@@ -598,8 +598,8 @@ mod on_mysql {
     async fn the_lock_timeout_of_the_claim_is_not_the_handlers() {
         let look = || [run("SELECT @@innodb_lock_wait_timeout")];
         let nowait = [
-            run("SET SESSION innodb_lock_wait_timeout = 0"),
-            run("UPDATE accounts SET balance = balance WHERE id = 'acc-2'"),
+            run("SET SESSION innodb_lock_wait_timeout = 1"),
+            run("SELECT 1 FROM accounts WHERE id = 'acc-2' FOR UPDATE NOWAIT"),
         ];
         let script = Script::default()
             .always("m-1", look())
@@ -690,7 +690,7 @@ mod on_mysql {
         assert_eq!(stage.acks("m-1"), 2);
         MySql::run(
             &sandbox.pool,
-            "SET STATEMENT innodb_lock_wait_timeout = 0 FOR DELETE FROM inbox_processed_messages",
+            "SELECT * FROM inbox_processed_messages FOR UPDATE NOWAIT",
         )
         .await;
         stage.stop().await;

@@ -98,7 +98,7 @@ impl Aging for Postgres {
 impl Aging for MySql {
     const MANY: usize = 20_000;
     const PAUSE: Duration = Duration::from_millis(5);
-    const BEFORE: &str = "SET SESSION max_recursive_iterations = 4294967295;";
+    const BEFORE: &str = "SET SESSION /*M! max_recursive_iterations */ /*!80000 cte_max_recursion_depth */ = 4294967295;";
 
     fn ago(seconds: &str) -> String {
         format!("UTC_TIMESTAMP(6) - INTERVAL ({seconds}) SECOND")
@@ -129,7 +129,7 @@ impl Aging for MySql {
 
 /// How many sessions remove claims, or wait to: the server tells what their trigger does.
 const PURGING_ON_MYSQL: &str = "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
-    WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE FROM%')";
+    WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE %')";
 
 impl Aging for Sqlite {
     const MANY: usize = 20_000;
@@ -796,7 +796,7 @@ async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
     claims(pool, "young", 30_000, "n").await;
     MySql::run(
         pool,
-        "ANALYZE TABLE inbox_processed_messages; SET GLOBAL userstat = 1",
+        "ANALYZE TABLE inbox_processed_messages; /*M! SET GLOBAL userstat = 1 */ /*!80000 DO 0 */",
     )
     .await;
     let broker = MemoryBroker::new();
@@ -814,11 +814,18 @@ async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
     })
     .await;
     running.stop().await;
+    let is_mariadb = sandbox.is_mariadb().await;
     let read = |what: &str| {
-        format!(
-            "SELECT ROWS_READ FROM information_schema.{what} \
-             WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'inbox_processed_messages'"
-        )
+        if is_mariadb {
+            format!(
+                "SELECT ROWS_READ FROM information_schema.{what} \
+                 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'inbox_processed_messages'"
+            )
+        } else {
+            "SELECT SUM(COUNT_FETCH) FROM performance_schema.table_io_waits_summary_by_index_usage \
+             WHERE OBJECT_SCHEMA = DATABASE() AND OBJECT_NAME = 'inbox_processed_messages'"
+                .to_owned()
+        }
     };
     let by_time =
         read("INDEX_STATISTICS") + " AND INDEX_NAME = 'inbox_processed_messages_received_at'";

@@ -631,7 +631,9 @@ mod on_mysql {
         let mut other = trial.sandbox.pool.begin().await.unwrap();
         // The server undoes whoever has changed less.
         other
-            .execute("INSERT INTO ledger (account, amount, msg_id) SELECT 'acc-2', 0, seq FROM seq_1_to_1000")
+            .execute("INSERT INTO ledger (account, amount, msg_id) \
+                 WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < 900) \
+                 SELECT 'acc-2', 0, n FROM series")
             .await
             .unwrap();
         other.execute(SECOND).await.unwrap();
@@ -662,10 +664,12 @@ mod on_mysql {
         ];
         let trial = in_conflict(steps, Vec::new()).await;
         trial.stage.deliver("m-2").await;
-        assert_eq!(
-            trial.answers(),
-            ["", "error 40001", BY_XA, "", BY_XA, BY_XA, BY_XA]
-        );
+        let answers = trial.answers();
+        assert_eq!(answers[1], "error 40001");
+        // The writes and the COMMIT. MariaDB says XAE07, MySQL also XA102.
+        for step in [2, 4, 5, 6] {
+            assert!(answers[step].starts_with("error XA"), "{answers:?}");
+        }
         assert_eq!(trial.runs(), 2);
         assert_eq!(trial.sandbox.dead_letter_texts().await, [""; 0]);
         trial.sandbox.assert_stored_once("m-1").await;
@@ -740,7 +744,15 @@ mod on_mysql {
     async fn a_temporary_table_of_the_claims_name_hides_no_missing_claim() {
         let steps = [run("CREATE TEMPORARY TABLE inbox_processed_messages \
                  (message_id VARBINARY(255), consumer_name VARBINARY(255), claim_nonce BIGINT UNSIGNED)")];
-        of(steps).await.refused(&[ENDED]).await;
+        let trial = of(steps).await;
+        // MySQL does not let it come to that.
+        let is_mariadb = trial.sandbox.is_mariadb().await;
+        let why = if is_mariadb {
+            ENDED
+        } else {
+            "xa_detach_on_prepare"
+        };
+        trial.refused(&[why]).await;
     }
 }
 

@@ -229,7 +229,7 @@ mod postgres {
 mod mysql {
     use super::*;
 
-    const ASK: &str = "SELECT @@tx_isolation";
+    const ASK: &str = "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */";
     at_level!(
         read_committed,
         MySql,

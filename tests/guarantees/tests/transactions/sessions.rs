@@ -458,7 +458,8 @@ mod on_postgres {
             "m-1",
             [
                 run("SHOW idle_in_transaction_session_timeout"),
-                run("SHOW client_connection_check_interval"),
+                // PostgreSQL 13 has no such setting.
+                run("SELECT COALESCE(current_setting('client_connection_check_interval', true), '500ms')"),
             ],
         );
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
@@ -516,6 +517,9 @@ mod on_mysql {
     use sqlx::MySql;
     use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 
+    const IDLE_FOR_A_SECOND: &str =
+        "SET /*M! idle_transaction_timeout */ /*!80000 wait_timeout */ = 1";
+
     /// What a session looks like to a handler and to other users of the pool.
     const LOOK: [&str; 17] = [
         "SELECT @@sql_mode",
@@ -532,13 +536,15 @@ mod on_mysql {
         "SELECT DATABASE()",
         "SELECT IS_USED_LOCK('havoc')",
         "SELECT COUNT(*) FROM ledger WHERE msg_id = 'none'",
-        "SELECT CONCAT(@@system_versioning_asof)",
-        "SELECT CONCAT(@@default_regex_flags)",
-        "SELECT CONCAT_WS(' ', @@idle_write_transaction_timeout, @@max_session_mem_used, @@max_recursive_iterations)",
+        "SELECT CONCAT_WS(' ', @@max_sort_length, @@net_read_timeout, @@updatable_views_with_limit)",
+        "SELECT CONCAT_WS(' ', 'MariaDB' /*M! , @@system_versioning_asof, @@default_regex_flags, \
+         @@idle_write_transaction_timeout, @@max_session_mem_used, @@max_recursive_iterations */)",
+        "SELECT CONCAT_WS(' ', 'MySQL' /*!80000 , @@max_execution_time = 7000, @@cte_max_recursion_depth, \
+         @@block_encryption_mode */)",
     ];
 
     /// What a handler can do to a session.
-    const HAVOC: [&str; 18] = [
+    const HAVOC: [&str; 16] = [
         "SET SESSION sql_mode = 'ANSI_QUOTES'",
         "SET SESSION time_zone = '+05:00'",
         "SET SESSION autocommit = 0",
@@ -552,11 +558,11 @@ mod on_mysql {
         "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE",
         "SET SESSION TRANSACTION READ ONLY",
         "DO GET_LOCK('havoc', 1)",
-        "SET SESSION system_versioning_asof = '2020-01-01'",
-        "SET SESSION default_regex_flags = 'DOTALL'",
-        "SET SESSION idle_write_transaction_timeout = 600",
-        "SET SESSION max_session_mem_used = 100000000",
-        "SET SESSION max_recursive_iterations = 7",
+        "SET SESSION max_sort_length = 70, net_read_timeout = 7, updatable_views_with_limit = NO",
+        "/*M! SET SESSION system_versioning_asof = '2020-01-01', default_regex_flags = 'DOTALL', \
+         idle_write_transaction_timeout = 600, max_session_mem_used = 100000000, max_recursive_iterations = 7 */",
+        "/*!80000 SET SESSION max_execution_time = 7000, cte_max_recursion_depth = 7, \
+         block_encryption_mode = 'aes-256-cbc' */",
     ];
 
     /// The same look at every connection of a pool, from outside the inbox.
@@ -566,10 +572,10 @@ mod on_mysql {
         for _ in 0..pool.options().get_max_connections() {
             let mut conn = pool.acquire().await.unwrap();
             let mut seen = Vec::new();
-            for sql in LOOK
-                .into_iter()
-                .chain(["SELECT @@tx_isolation", "SELECT @@tx_read_only"])
-            {
+            for sql in LOOK.into_iter().chain([
+                "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */",
+                "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
+            ]) {
                 let sql = format!("SELECT CAST(({sql}) AS CHAR)");
                 let value: Option<String> = sqlx::query_scalar(AssertSqlSafe(sql))
                     .fetch_one(&mut *conn)
@@ -631,7 +637,8 @@ mod on_mysql {
             .after_connect(|conn, _| {
                 Box::pin(async move {
                     let set = "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES', time_zone = '-03:00', \
-                               innodb_lock_wait_timeout = 17, foreign_key_checks = 0, tx_isolation = 'READ-UNCOMMITTED'";
+                               innodb_lock_wait_timeout = 17, foreign_key_checks = 0; \
+                               SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED";
                     sqlx::raw_sql(set).execute(conn).await?;
                     Ok(())
                 })
@@ -694,8 +701,7 @@ mod on_mysql {
         let others = format!("SELECT GET_LOCK('{lock}', 2)");
         assert_eq!(MySql::number(&sandbox.pool, &others).await, 1);
         stage.deliver("m-2").await;
-        let others =
-            "SET STATEMENT lock_wait_timeout = 2 FOR ALTER TABLE ledger ADD COLUMN other INT";
+        let others = "SET lock_wait_timeout = 2; ALTER TABLE ledger ADD COLUMN other INT";
         MySql::run(&sandbox.pool, others).await;
         stage.stop().await;
     }
@@ -710,6 +716,12 @@ mod on_mysql {
             ("CREATE TEMPORARY TABLE ledger_copy LIKE ledger", "SELECT 1"),
         ] {
             let sandbox = MySql::fresh(3).await;
+            // Otherwise MySQL refuses temporary tables in our transactions.
+            let pool = pool_with!(
+                MySqlPoolOptions,
+                sandbox,
+                "/*M! DO 0 */ /*!80000 SET xa_detach_on_prepare = OFF */"
+            );
             let id = || run("SELECT CONNECTION_ID()");
             let script = Script::default()
                 .always("m-1", [id(), run(havoc)])
@@ -717,8 +729,7 @@ mod on_mysql {
                 // Also behind a failure.
                 .once("m-3", [run(havoc), Step::Fail("once")])
                 .always("m-4", [id(), run(then)]);
-            let stage =
-                Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
+            let stage = Stage::start(&pool, script, charge::handler(), |builder| builder).await;
             for id in ["m-1", "m-2", "m-3", "m-4"] {
                 stage.deliver(id).await;
                 sandbox.assert_stored_once(id).await;
@@ -735,15 +746,15 @@ mod on_mysql {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_holder_that_is_cut_off_is_ended_by_the_server() {
         let sandbox = MySql::fresh(3).await;
-        let limits =
-            "SELECT CONCAT(@@idle_transaction_timeout, ' ', CAST(@@max_statement_time AS SIGNED))";
+        let limits = "SELECT /*M! CONCAT(@@idle_transaction_timeout, ' ', CAST(@@max_statement_time AS SIGNED)) */ \
+                      /*!80000 CONCAT(@@wait_timeout, ' ', @@max_execution_time DIV 1000) */";
         let script = Script::default()
             .always("m-1", [run(limits)])
             // A time limit of the server works in a transaction of ours, whatever sets it.
             .once(
                 "m-2",
                 [
-                    run("SET SESSION idle_transaction_timeout = 1"),
+                    run(IDLE_FOR_A_SECOND),
                     Step::Sleep(Duration::from_secs(3)),
                     run("SELECT 1"),
                 ],
@@ -761,11 +772,7 @@ mod on_mysql {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_session_that_the_server_drops_during_a_handler_is_a_retryable_failure() {
         let sandbox = MySql::fresh(4).await;
-        let pool = pool_with!(
-            MySqlPoolOptions,
-            sandbox,
-            "SET idle_transaction_timeout = 1"
-        );
+        let pool = pool_with!(MySqlPoolOptions, sandbox, IDLE_FOR_A_SECOND);
         dropped_by_the_server(&sandbox, &pool, charge::handler()).await;
     }
 }
