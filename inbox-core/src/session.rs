@@ -119,8 +119,10 @@ impl<Db: InboxDatabase> Session<Db> {
     /// background, for which a process that exits does not wait.
     pub async fn close(mut self) {
         if let Some(interruption) = Db::interrupt(&self.state) {
-            interruption.await;
             self.is_interrupted = true;
+            // First, because a pooler may have no room for another connection.
+            drop(self);
+            interruption.await;
         }
     }
 

@@ -9,6 +9,9 @@ use sqlx::Pool;
 use super::dialect::Dialect;
 use super::isolation::Isolation;
 
+/// How long ending a statement over another connection may take.
+pub(super) const INTERRUPT_LIMIT: Duration = Duration::from_secs(10);
+
 /// What a transaction must state when it begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransactionOptions {

@@ -189,10 +189,12 @@ fn read_claims(
         match (words.next()?, answers.get_mut(position.ok()?)?) {
             ("won", answer) => {
                 state.ctids.extend([words.next()?, " "]);
+                let mark = words.next()?;
+                state.set_interruptible(Some(mark));
                 *answer = Claimed::Won {
                     counted: Counted::default(),
                     kept: None,
-                    mark: Some(words.next()?.to_owned()),
+                    mark: Some(mark.to_owned()),
                 };
             }
             ("counted", Claimed::Won { counted, .. }) => {

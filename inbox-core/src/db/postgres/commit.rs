@@ -35,6 +35,7 @@ impl Committing for Postgres {
             return (fence_failed(statements, error), None);
         }
         state.sent_commit = true;
+        state.set_interruptible(None);
 
         let ctids = std::mem::take(&mut state.ctids);
         let mut pipeline = Pipeline::new(statements, state);

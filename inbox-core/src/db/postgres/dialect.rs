@@ -29,7 +29,7 @@ pub(super) type Setting = (&'static str, &'static str);
 /// Only our BEGIN says READ WRITE, so a handler that has ended our transaction can write no more.
 pub(super) const READ_ONLY: Setting = ("default_transaction_read_only", "on");
 
-/// Makes the server end a running statement when we close its connection.
+/// Makes the server end a running statement when we close its connection. PostgreSQL 13 and Windows lack it.
 pub(super) const CHECK_CONNECTION: Setting = ("client_connection_check_interval", "500");
 
 impl Dialect for Postgres {

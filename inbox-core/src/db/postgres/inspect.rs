@@ -38,10 +38,6 @@ pub(super) async fn inspect(
     let worker_settings: &[_] = if probe.is_ok() {
         &[READ_ONLY, CHECK_CONNECTION]
     } else {
-        findings.push(Finding::warning(
-            "client_connection_check_interval cannot be set (it needs PostgreSQL 14 on Linux): a statement of a \
-             handler that was timed out keeps its locks until it ends by itself; set statement_timeout",
-        ));
         &[READ_ONLY]
     };
     Ok(Inspection {

@@ -17,6 +17,7 @@ mod commit;
 mod dialect;
 mod errors;
 mod inspect;
+mod interrupt;
 mod literals;
 mod migrate;
 mod pipeline;

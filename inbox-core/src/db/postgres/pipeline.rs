@@ -6,6 +6,7 @@ use std::time::Instant;
 use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::{Setting, Statements};
+use super::interrupt::Interrupt;
 use super::prepared::Prepared;
 use crate::db::driver::{Answers, Row};
 use crate::db::errors::garbled;
@@ -25,10 +26,12 @@ pub struct State {
     suffix: u32,
     pub(super) planned_at: Instant,
     pub(super) claims_since_planned: u32,
+    /// `None` where closing the connection ends its statement.
+    pub(super) interrupt: Option<Interrupt>,
 }
 
 impl State {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(interrupt: Option<Interrupt>) -> Self {
         Self {
             is_open: false,
             is_clean: false,
@@ -38,6 +41,15 @@ impl State {
             suffix: fastrand::u32(..),
             planned_at: Instant::now(),
             claims_since_planned: 0,
+            interrupt,
+        }
+    }
+
+    /// Notes the transaction to end if the session is dropped. `None` before each COMMIT: one that is ended while it
+    /// waits for a standby would be visible, but not replicated.
+    pub(super) fn set_interruptible(&mut self, mark: Option<&str>) {
+        if let Some(interrupt) = &mut self.interrupt {
+            mark.unwrap_or_default().clone_into(&mut interrupt.mark);
         }
     }
 
@@ -61,7 +73,7 @@ impl<'s> Pipeline<'s> {
     pub(super) fn new(statements: &'s Statements, state: &'s mut State) -> Self {
         if statements.behind_pooler && !state.is_open {
             // This text may reach another session of the server.
-            *state = State::new();
+            *state = State::new(state.interrupt.take());
         }
         Self {
             statements,

@@ -2,9 +2,11 @@
 //!
 //! A handler's ROLLBACK undoes that clean-up, so the text that ends a transaction also leaves the session read-only.
 
+use futures_core::future::BoxFuture;
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use super::dialect::{READ_ONLY, Setting, Statements, milliseconds};
+use super::dialect::{CHECK_CONNECTION, READ_ONLY, Setting, Statements, milliseconds};
+use super::interrupt::Interrupt;
 use super::pipeline::{Pipeline, State, text_of};
 use super::prepared::{Prepared, UNLOCK};
 use crate::db::driver::{begin_counted, check_depth, unwind_to};
@@ -23,9 +25,13 @@ impl Sessions for Postgres {
     async fn prepare(
         conn: &mut PgConnection,
         statements: &Statements,
-        _pool: &PgPool,
+        pool: &PgPool,
     ) -> sqlx::Result<State> {
-        let mut state = State::new();
+        let checks_connection = statements.worker_settings.contains(&CHECK_CONNECTION);
+        let mut state = State::new((!checks_connection).then(|| Interrupt {
+            pool: pool.clone(),
+            mark: String::new(),
+        }));
         let mut pipeline = Pipeline::new(statements, &mut state);
         push_begin(&mut pipeline, "BEGIN", statements.worker_settings);
         // The driver counts a transaction only if one stays open. Our next text ends it.
@@ -100,6 +106,7 @@ impl Sessions for Postgres {
         statements: &Statements,
         state: &mut State,
     ) -> sqlx::Result<()> {
+        state.set_interruptible(None);
         let mut pipeline = Pipeline::new(statements, state);
         pipeline.set(&[READ_ONLY]);
         pipeline.push("COMMIT");
@@ -132,6 +139,14 @@ impl Sessions for Postgres {
         }
         state.is_open = false;
         Ok(())
+    }
+
+    fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {
+        let interrupt = state.interrupt.as_ref()?;
+        if !state.is_open || interrupt.mark.is_empty() {
+            return None;
+        }
+        Some(Box::pin(interrupt.clone().run()))
     }
 }
 

@@ -82,7 +82,7 @@ fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
 /// What each session of the server has, when both are in use.
 async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
     const STATE: &str = "SELECT concat_ws(' ', current_setting('lock_timeout'), current_setting('statement_timeout'), \
-         current_setting('default_transaction_read_only'), current_setting('client_connection_check_interval'), \
+         current_setting('default_transaction_read_only'), current_setting('client_connection_check_interval', true), \
          current_setting('idle_in_transaction_session_timeout'), current_setting('search_path'), \
          (SELECT count(*) FROM pg_prepared_statements), pg_backend_pid())";
     async fn state(conn: &mut sqlx::PgConnection) -> (String, String) {
@@ -385,4 +385,27 @@ async fn what_does_not_fit_a_pooler_is_refused_with_the_remedy() {
     }
     // With nothing between there is nothing to refuse.
     assert!(build(sandbox.pool.clone()).build().await.is_ok());
+}
+
+#[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 1)]
+async fn sleep_on_the_server(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    tx.execute("SELECT pg_sleep(600)").await.map(drop)
+}
+
+/// Two such statements take all sessions of the pooler, and on PostgreSQL 13 it takes one more to end them.
+#[tokio::test]
+async fn statements_that_outlast_their_handlers_are_ended_and_counted() {
+    let sandbox = Postgres::fresh(2).await;
+    let broker = MemoryBroker::new();
+    for id in ["m-1", "m-2"] {
+        broker.publish("orders", order(id));
+    }
+    let inbox = builder(pool(through_pooler(&sandbox).statement_cache_capacity(0)))
+        .source("orders", broker.queue("orders"))
+        .register(sleep_on_the_server::handler())
+        .behind_transaction_pooler();
+    let running = Running::start(inbox.build().await.unwrap());
+    all_acked(&broker).await;
+    running.stop().await;
+    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 2]);
 }

@@ -41,6 +41,8 @@ struct Scene {
     gate: Gate,
     trips: RoundTrips,
     running: Running,
+    /// PostgreSQL 13 lacks one of the settings that a worker makes.
+    is_13: bool,
     _tap: Tap,
 }
 
@@ -69,12 +71,15 @@ impl Scene {
             .messages_per_transaction(messages_per_transaction)
             .without_purge();
         let running = Running::start(inbox.build().await.unwrap());
+        let version = "SELECT current_setting('server_version_num')::bigint / 10000";
+        let is_13 = Postgres::number(&sandbox.pool, version).await == 13;
         let scene = Self {
             sandbox,
             broker,
             gate,
             trips,
             running,
+            is_13,
             _tap: tap,
         };
         // It asks once at its start, and its pool looks at the connection behind it.
@@ -110,7 +115,10 @@ impl Scene {
         .await;
         let mut trips = self.trips.take();
         // Advisory locks are freed here and by each claim.
-        assert_eq!(trips.pop().unwrap().statements, CLEAN_UP);
+        assert_eq!(
+            trips.pop().unwrap().statements,
+            CLEAN_UP - usize::from(self.is_13)
+        );
         trips
     }
 
@@ -228,7 +236,7 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
         let messages = members(trip, "fence");
         assert_eq!(of_handlers, 2 * messages, "{}", listed(&trips));
         let claims = match () {
-            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS,
+            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - usize::from(scene.is_13),
             () if trip.says("EXECUTE inbox_claim_") => CLAIM,
             () => 0,
         };
@@ -350,7 +358,8 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
     };
     // Some came with the indexes.
     let scans = told("seq_scan").await;
-    while told("seq_scan").await == scans {
+    // PostgreSQL 13 takes the index from the start.
+    while !scene.is_13 && told("seq_scan").await == scans {
         work().await;
     }
     let before = told("idx_scan").await;
@@ -392,7 +401,14 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
     // The driver may be new to the handler's statements on the pool's other connection.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
     // The pool's look again, a clean session; with the claim come three PREPAREs and the end of an empty transaction.
-    let expected = [0, 10, 4 + CLAIM_WHEN_CLEAN, OWN, OWN, COMMIT];
+    let expected = [
+        0,
+        10 - usize::from(scene.is_13),
+        4 + CLAIM_WHEN_CLEAN,
+        OWN,
+        OWN,
+        COMMIT,
+    ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(2).await;
 }
