@@ -3,12 +3,12 @@
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavour, Statements, literal};
-use crate::db::dialect::{Dialect as _, TableNames, list};
-use crate::db::driver::{Answers, one_row, run};
+use crate::db::dialect::{Dialect as _, list};
+use crate::db::driver::{Answers, Row, run};
 use crate::db::errors::garbled;
 
 /// The settings that are set back, in this order. The server has no RESET ALL.
-const SETTINGS: [&str; 21] = [
+const SETTINGS: &[&str] = &[
     "sql_mode",
     "time_zone",
     "character_set_client",
@@ -30,29 +30,37 @@ const SETTINGS: [&str; 21] = [
     "default_week_format",
     "lock_wait_timeout",
     "wait_timeout",
+    "auto_increment_increment",
+    "auto_increment_offset",
+    "net_read_timeout",
+    "net_write_timeout",
+    "max_sort_length",
+    "sort_buffer_size",
+    "tmp_table_size",
+    "updatable_views_with_limit",
 ];
 
 /// Those that MySQL lacks, or does not let everybody set.
-const MARIADB_SETTINGS: [&str; 19] = [
-    "auto_increment_increment",
-    "auto_increment_offset",
+const MARIADB_SETTINGS: &[&str] = &[
     "innodb_strict_mode",
     "max_statement_time",
     "idle_transaction_timeout",
     "idle_readonly_transaction_timeout",
     "idle_write_transaction_timeout",
-    "net_read_timeout",
-    "net_write_timeout",
     "check_constraint_checks",
     "default_regex_flags",
     "max_recursive_iterations",
     "max_session_mem_used",
-    "max_sort_length",
     "old_mode",
-    "sort_buffer_size",
     "tmp_disk_table_size",
-    "tmp_table_size",
-    "updatable_views_with_limit",
+];
+
+/// Those that MariaDB lacks.
+const MYSQL_SETTINGS: &[&str] = &[
+    "block_encryption_mode",
+    "cte_max_recursion_depth",
+    "max_execution_time",
+    "windowing_use_high_precision",
 ];
 
 #[derive(Debug)]
@@ -60,7 +68,7 @@ pub(super) struct Baseline {
     /// Sets back what can be; selects the fingerprint, then the names of user variables.
     clean_up: String,
     /// Sums up what cannot be set back.
-    fingerprint: String,
+    fingerprint: Vec<String>,
     /// `innodb_lock_wait_timeout`.
     pub(super) lock_wait: String,
 }
@@ -78,10 +86,14 @@ impl Baseline {
         names.extend(of_transactions.iter().map(String::as_str));
         if flavour.is_mariadb {
             names.extend(MARIADB_SETTINGS);
+        } else {
+            names.extend(MYSQL_SETTINGS);
         }
         let values = list(&names, |name| format!("CAST(@@SESSION.{name} AS CHAR)"));
         let fingerprint = fingerprint(flavour);
-        let row = one_row::<MySql>(conn, format!("SELECT {values}, {fingerprint}")).await?;
+        let select = format!("SELECT {values}; {fingerprint}");
+        let rows = Answers::<MySql>::to(conn, select).await.into_rows()?;
+        let (row, rest) = rows.split_first().ok_or_else(garbled)?;
 
         let mut text =
             "SET SESSION autocommit = 1, timestamp = DEFAULT, last_insert_id = 0".to_owned();
@@ -90,25 +102,14 @@ impl Baseline {
         }
         if flavour.is_mariadb {
             text += ", system_versioning_asof = DEFAULT";
-        } else {
-            // MySQL's fingerprint does not show temporary tables, and these would hide ours.
-            let TableNames {
-                processed,
-                attempts,
-                dead_letters,
-                messages,
-            } = &statements.tables;
-            text += &format!(
-                "; DROP TEMPORARY TABLE IF EXISTS {processed}, {attempts}, {dead_letters}, {messages}"
-            );
         }
-        text += &format!("; DO RELEASE_ALL_LOCKS(); SELECT {fingerprint}");
+        text += &format!("; DO RELEASE_ALL_LOCKS(); {fingerprint}");
         if flavour.has_user_variables {
-            text += "; SELECT VARIABLE_NAME FROM information_schema.USER_VARIABLES WHERE VARIABLE_VALUE IS NOT NULL";
+            text += &format!("; {}", flavour.user_variables());
         }
         Ok(Self {
             clean_up: text,
-            fingerprint: row.text(names.len())?,
+            fingerprint: column(rest, 1)?,
             lock_wait: row.text(0)?,
         })
     }
@@ -124,12 +125,10 @@ impl Baseline {
             None => self.clean_up.clone(),
         };
         let rows = Answers::<MySql>::to(conn, text).await.into_rows()?;
-        let texts: Vec<_> = rows
-            .iter()
-            .map(|row| row.text(0))
-            .collect::<sqlx::Result<_>>()?;
-        let (fingerprint, variables) = texts.split_first().ok_or_else(garbled)?;
-        if *fingerprint != self.fingerprint {
+        let (fingerprint, variables) = rows
+            .split_at_checked(self.fingerprint.len())
+            .ok_or_else(garbled)?;
+        if column(fingerprint, 1)? != self.fingerprint {
             return Err(sqlx::Error::Protocol(
                 "a handler left its session with another database, role or binary logging, or with temporary tables, \
                  an open HANDLER or an unread answer"
@@ -138,24 +137,31 @@ impl Baseline {
         }
         // Some handlers set one for every message, for an audit trigger, which must not cost a connection each time.
         if !variables.is_empty() {
-            let unset = list(variables, |name| format!("@{} = NULL", MySql::quoted(name)));
+            let unset = list(&column(variables, 0)?, |name| {
+                format!("@{} = NULL", MySql::quoted(name))
+            });
             run::<MySql>(conn, format!("SET {unset}")).await?;
         }
         Ok(())
     }
 }
 
+/// Selects rows of a name and a value.
 fn fingerprint(flavour: Flavour) -> String {
-    // These counters are the only trace of a temporary table or an open HANDLER, so even a closed one counts.
-    let opened = if flavour.is_mariadb {
-        "(SELECT SUM(VARIABLE_VALUE) FROM information_schema.SESSION_STATUS \
-         WHERE VARIABLE_NAME IN ('Com_create_temporary_table', 'Com_ha_open'))"
+    let created = if flavour.is_mariadb {
+        "Com_create_temporary_table"
     } else {
-        "0"
+        "Com_create_table"
     };
+    // These counters are the only trace of a temporary table or an open HANDLER, so even a closed one counts.
     format!(
-        "CONCAT_WS('/', HEX(COALESCE(DATABASE(), '')), HEX(COALESCE(CURRENT_ROLE(), '')), @@sql_log_bin, {opened})"
+        "SELECT 'session', CONCAT_WS('/', HEX(COALESCE(DATABASE(), '')), HEX(COALESCE(CURRENT_ROLE(), '')), \
+         @@sql_log_bin); SHOW SESSION STATUS WHERE Variable_name IN ('{created}', 'Com_ha_open')"
     )
+}
+
+fn column(rows: &[Row<MySql>], column: usize) -> sqlx::Result<Vec<String>> {
+    rows.iter().map(|row| row.text(column)).collect()
 }
 
 /// A numeric setting refuses a value in quotes.

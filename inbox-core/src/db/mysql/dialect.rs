@@ -54,7 +54,7 @@ impl Dialect for MySql {
 pub(super) struct Flavour {
     pub(super) is_mariadb: bool,
     version: (u32, u32),
-    /// Whether it lists the user variables of a session.
+    /// Whether the account may run [`user_variables`](Self::user_variables).
     pub(super) has_user_variables: bool,
 }
 
@@ -78,6 +78,25 @@ impl Flavour {
 
     pub(super) fn is_supported(self) -> bool {
         self.version >= if self.is_mariadb { (10, 6) } else { (8, 0) }
+    }
+
+    /// The table of sessions. MySQL 9 fails to show the older one while any statement has bytes that are no UTF-8.
+    pub(super) fn process_list(self) -> &'static str {
+        if self.is_mariadb || self.version <= (8, 0) {
+            "information_schema.PROCESSLIST"
+        } else {
+            "performance_schema.processlist"
+        }
+    }
+
+    /// Selects the names of the session's user variables. MariaDB needs a default plugin for it, MySQL a grant.
+    pub(super) const fn user_variables(self) -> &'static str {
+        if self.is_mariadb {
+            "SELECT VARIABLE_NAME FROM information_schema.USER_VARIABLES WHERE VARIABLE_VALUE IS NOT NULL"
+        } else {
+            "SELECT VARIABLE_NAME FROM performance_schema.user_variables_by_thread \
+             WHERE THREAD_ID = PS_CURRENT_THREAD_ID() AND VARIABLE_VALUE IS NOT NULL"
+        }
     }
 
     /// How the names of the settings `.._isolation` and `.._read_only` begin.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sqlx::{MySql, MySqlConnection};
 
+use super::baseline::Baseline;
 use super::dialect::{Flavour, Statements};
 use super::errors::number;
 use super::session::Xid;
@@ -14,6 +15,8 @@ use crate::db::inspect::{
     BESIDE_PAYLOAD, Finding, Inspection, RUN_MIGRATIONS, Requisites, check_columns,
     required_columns,
 };
+use crate::db::isolation::Isolation;
+use crate::db::session::{Sessions as _, TransactionOptions};
 use crate::tables::Tables;
 
 /// Below this a message may well be larger than what a dead letter can store.
@@ -35,13 +38,17 @@ pub(super) async fn inspect(
     };
     check_server(&settings, flavour, requisites, &mut findings);
     check_sessions(&settings, &mut findings);
-    findings.extend(check_xa(conn).await?);
+    let statements = Statements {
+        tables: TableNames::new::<MySql>(tables, &database.unwrap_or_default()),
+        flavour,
+    };
+    // Otherwise it would fail for a reason that has been named already.
+    if flavour.is_supported() && settings.is_on("autocommit") {
+        findings.extend(check_transaction(conn, &statements, requisites).await?);
+    }
     Ok(Inspection {
         findings,
-        statements: Statements {
-            tables: TableNames::new::<MySql>(tables, &database.unwrap_or_default()),
-            flavour,
-        },
+        statements,
         largest_payload: (
             settings.largest_packet().saturating_sub(BESIDE_PAYLOAD),
             "max_allowed_packet",
@@ -64,9 +71,7 @@ pub(super) async fn resolve_database(
 async fn flavour(conn: &mut MySqlConnection) -> sqlx::Result<Flavour> {
     let version = one_row::<MySql>(conn, "SELECT VERSION()").await?.text(0)?;
     let mut flavour = Flavour::of_version(&version);
-    // A plugin of MariaDB, switched on by default.
-    let probe = "SELECT COUNT(*) FROM information_schema.USER_VARIABLES";
-    flavour.has_user_variables = flavour.is_mariadb && run::<MySql>(conn, probe).await.is_ok();
+    flavour.has_user_variables = run::<MySql>(conn, flavour.user_variables()).await.is_ok();
     Ok(flavour)
 }
 
@@ -221,13 +226,29 @@ fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
     }
 }
 
-async fn check_xa(conn: &mut MySqlConnection) -> sqlx::Result<Option<Finding>> {
+/// Rehearses what surrounds each message: many servers speak this protocol, and not all of them the same SQL.
+async fn check_transaction(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    requisites: &Requisites,
+) -> sqlx::Result<Option<Finding>> {
+    let options = TransactionOptions {
+        isolation: Isolation::ReadCommitted,
+        claim_timeout: requisites.claim_timeout,
+        idle_limit: requisites.longest_handler,
+    };
+    let begin = MySql::begin_text(statements, &options);
     let xid = Xid::new();
-    let probe = format!("XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
-    match run::<MySql>(conn, probe).await {
+    let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
+    let rehearsal = async {
+        let baseline = Baseline::read(conn, statements).await?;
+        let ran = run::<MySql>(conn, transaction).await;
+        ran.and(baseline.restore(conn, None).await)
+    };
+    match rehearsal.await {
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
-            "the server refuses XA transactions ({refusal}), which keep a handler in its transaction; Galera clusters \
-             have none, so use a server outside of one"
+            "the server refuses the XA transaction that a handler runs in, or its settings ({refusal}); connect \
+             directly to MariaDB or MySQL, outside of a Galera cluster"
         )))),
         other => other.map(|()| None),
     }

@@ -2,14 +2,12 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _, MySql};
 
 use crate::db::driver::{Query, run};
-
-const TIME_LIMIT: Duration = Duration::from_secs(10);
+use crate::db::session::INTERRUPT_LIMIT;
 
 /// How to find a session. Its id is not enough, because a restarted server gives it to somebody else.
 #[derive(Clone)]
@@ -19,22 +17,25 @@ pub(super) struct Interrupt {
     pub(super) lock: String,
     /// Its id and the client's address, in case a handler has released all locks.
     pub(super) client: (String, String),
+    /// The table in which to look for those.
+    pub(super) process_list: &'static str,
 }
 
 impl Interrupt {
     /// If this fails, the time limits of the session end it later.
     pub(super) async fn run(self) {
-        let _ = sqlx_core::rt::timeout(TIME_LIMIT, self.kill()).await;
+        let _ = sqlx_core::rt::timeout(INTERRUPT_LIMIT, self.kill()).await;
     }
 
     async fn kill(self) -> sqlx::Result<()> {
         let mut conn = self.options.connect().await?;
         let (id, address) = &self.client;
         // An address without a port does not identify a client.
-        let find = Query::<MySql>::new(
-            "SELECT CAST(COALESCE(IS_USED_LOCK($1), (SELECT ID FROM information_schema.PROCESSLIST \
+        let find = Query::<MySql>::new(format!(
+            "SELECT CAST(COALESCE(IS_USED_LOCK($1), (SELECT ID FROM {} \
              WHERE ID = $2 AND HOST = $3 AND HOST LIKE '%:%')) AS SIGNED)",
-        );
+            self.process_list
+        ));
         let find = find.text(&*self.lock).text(&**id).text(&**address);
         if let Some(session) = find.one(&mut conn).await?.optional_integer(0)? {
             run::<MySql>(&mut conn, format!("KILL CONNECTION {session}")).await?;

@@ -9,6 +9,7 @@ use super::baseline::Baseline;
 use super::dialect::{Statements, seconds};
 use super::errors::number;
 use super::interrupt::Interrupt;
+use crate::db::dialect::list;
 use crate::db::driver::{begin_counted, check_depth, one_row, run, unwind_to};
 use crate::db::errors::garbled;
 use crate::db::session::{Sessions, TransactionOptions};
@@ -53,12 +54,11 @@ impl Sessions for MySql {
         let baseline = Baseline::read(conn, statements).await?;
         // Ended behind the driver's back, so that it goes on counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
-        let client = one_row::<Self>(
-            conn,
-            "COMMIT; SELECT CONNECTION_ID(), \
-             (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = CONNECTION_ID())",
-        )
-        .await?;
+        let process_list = statements.flavour.process_list();
+        let client = format!(
+            "COMMIT; SELECT CONNECTION_ID(), (SELECT HOST FROM {process_list} WHERE ID = CONNECTION_ID())"
+        );
+        let client = one_row::<Self>(conn, client).await?;
         Ok(State {
             transaction: None,
             committing: None,
@@ -68,6 +68,7 @@ impl Sessions for MySql {
                 options: pool.connect_options(),
                 lock: format!("inbox_{:016x}", fastrand::u64(..)),
                 client: (client.text(0)?, client.text(1)?),
+                process_list,
             },
         })
     }
@@ -97,14 +98,21 @@ impl Sessions for MySql {
 
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
         let idle = seconds(options.idle_limit);
+        // The second one ends the statement of a process that is gone; on MySQL, only a SELECT.
         let limits = if statements.flavour.is_mariadb {
-            // The second one ends the statement of a process that is gone.
-            ["idle_transaction_timeout", "max_statement_time"]
-                .map(|name| format!("{name} = IF(@@{name} = 0, {idle}, LEAST(@@{name}, {idle}))"))
-                .join(", ")
+            [
+                ("idle_transaction_timeout", idle),
+                ("max_statement_time", idle),
+            ]
         } else {
-            format!("wait_timeout = CAST(LEAST(@@wait_timeout, {idle}) AS UNSIGNED)")
+            [("wait_timeout", idle), ("max_execution_time", idle * 1000)]
         };
+        // Not LEAST: MySQL takes its result for a decimal, which these settings refuse.
+        let limits = list(limits, |(name, most)| {
+            format!(
+                "{name} = IF(@@{name} > 0 AND @@{name} < {most}, @@{name}, CAST({most} AS UNSIGNED))"
+            )
+        });
         format!(
             "SET SESSION innodb_lock_wait_timeout = {wait}, {limits}; \
              SET SESSION TRANSACTION ISOLATION LEVEL {level}, READ WRITE",

@@ -77,7 +77,8 @@ impl TestDatabase for MySql {
 
     async fn until_one_waits(pool: &Pool<Self>) {
         // The server's own list of locks is a copy that gets old while one looks at it often. Nothing else takes as long.
-        let waiting = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() \
+        let waiting = "SELECT COUNT(*) FROM /*M! information_schema.PROCESSLIST */ \
+                       /*!80000 performance_schema.processlist */ WHERE DB = DATABASE() \
                        AND ID <> CONNECTION_ID() AND INFO IS NOT NULL AND /*M! TIME_MS > 200 */ /*!80000 TIME > 1 */";
         eventually("a session waits for another", || async {
             Self::number(pool, waiting).await > 0

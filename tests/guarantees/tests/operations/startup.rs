@@ -612,7 +612,12 @@ mod mysql_only {
                 "SET sql_mode = 'EMPTY_STRING_IS_NULL'",
                 ["EMPTY_STRING_IS_NULL", "take it out"],
             ),
+            // No check knows of this. The rehearsal of a transaction finds it.
+            ("START TRANSACTION", ["refuses", "XAER_OUTSIDE"]),
         ] {
+            if setting.contains("EMPTY_STRING_IS_NULL") && !sandbox.is_mariadb().await {
+                continue; // MySQL has no such mode.
+            }
             let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
             let pool = MySqlPoolOptions::new()
                 .max_connections(5)

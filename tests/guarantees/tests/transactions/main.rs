@@ -9,3 +9,4 @@ mod pooler;
 mod round_trips;
 mod sessions;
 mod unit_test;
+mod versions;

@@ -1,0 +1,95 @@
+//! What holds on one server or version by itself, and on another only with care. `tests/run --all-versions` has both.
+
+use inbox_guarantees::script::{Script, Stage, run};
+use inbox_guarantees::{
+    OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server, unique,
+};
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
+use sqlx::mysql::MySqlConnectOptions;
+use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
+
+on_each_server! {
+    #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        script.play(&id, tx).await
+    }
+}
+
+/// PostgreSQL 13 does not notice that the client of a running statement is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_outlasts_its_handler_is_ended_and_counted_on_postgres() {
+    let sandbox = Postgres::fresh(4).await;
+    let script = Script::default().always("m-1", [run("SELECT pg_sleep(600)")]);
+    let stage = Stage::start(
+        &sandbox.pool,
+        script,
+        postgres::charge::handler(),
+        |builder| builder,
+    )
+    .await;
+    stage.deliver("m-1").await;
+    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+    // It needs the account that m-1 had locked.
+    stage.deliver("m-2").await;
+    sandbox.assert_stored_exactly(["m-2".to_owned()]).await;
+    stage.stop().await;
+}
+
+/// MySQL has not cached the password of a new account, as after a restart, and keeps some settings for administrators.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_account_that_can_only_read_and_write_rows_is_enough_on_mysql() {
+    let sandbox = MySql::fresh(2).await;
+    let user = unique("u");
+    let create = format!(
+        "CREATE USER {user} IDENTIFIED BY 'secret'; GRANT SELECT, INSERT, UPDATE, DELETE ON * TO {user}"
+    );
+    MySql::run(&sandbox.pool, &create).await;
+    let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
+    let pool = mysql_pool(options.username(&user).password("secret"), 4).await;
+    // Without its locks, the session can only be found in the list of processes.
+    let script =
+        Script::default().once("m-1", ["DO RELEASE_ALL_LOCKS()", "DO SLEEP(600)"].map(run));
+    let stage = Stage::start(&pool, script, mysql::charge::handler(), |builder| builder).await;
+    stage.deliver("m-1").await;
+    sandbox.assert_stored_once("m-1").await;
+    stage.stop().await;
+}
+
+/// MySQL 9 cannot show `information_schema.PROCESSLIST` meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql() {
+    let sandbox = MySql::fresh(6).await;
+    let [started, gate] = ["started", "gate"].map(unique);
+    let mut holder = sandbox.pool.acquire().await.unwrap();
+    holder
+        .execute(AssertSqlSafe(format!("DO GET_LOCK('{gate}', 0)")))
+        .await
+        .unwrap();
+    let odd = format!("DO GET_LOCK('{started}', 0), GET_LOCK('{gate}', 600), LENGTH(?)");
+    let odd = sqlx::query(AssertSqlSafe(odd)).bind(&b"\x85\xBE\xFF"[..]);
+    let work = async {
+        let is_running = format!("SELECT IS_USED_LOCK('{started}')");
+        eventually("the statement runs", || async {
+            MySql::number(&sandbox.pool, &is_running).await > 0
+        })
+        .await;
+        let stage = Stage::start(
+            &sandbox.pool,
+            Script::default(),
+            mysql::charge::handler(),
+            |builder| builder,
+        )
+        .await;
+        stage.deliver("m-1").await;
+        stage.stop().await;
+        holder.execute("DO RELEASE_ALL_LOCKS()").await.unwrap();
+    };
+    tokio::join!(odd.execute(&sandbox.pool), work).0.unwrap();
+    sandbox.assert_stored_once("m-1").await;
+}
