@@ -11,7 +11,7 @@ use crate::db::retention::{
 };
 
 /// How many keys one DELETE names.
-const AT_ONCE: usize = 5_000;
+const AT_ONCE: usize = 1_000;
 
 /// Before any time that a table can hold.
 const EARLIEST: &str = "1000-01-01";
@@ -78,7 +78,7 @@ async fn delete_expired(
         let is_needed = row.flag(3)?;
         if !is_needed {
             keys.push(format!(
-                "({},{})",
+                "SELECT {} AS id, {} AS consumer",
                 binary(row.bytes(0)?),
                 binary(row.bytes(1)?)
             ));
@@ -92,10 +92,13 @@ async fn delete_expired(
     }
     let mut removed = 0;
     for keys in keys.chunks(AT_ONCE) {
+        // A join, because for a long IN list the server scans the table, and so waits for every claim in work.
         // Checks the time again, for rows that changed meanwhile; `+ INTERVAL 0` keeps it off the index.
         let delete = format!(
-            "DELETE FROM {table} WHERE ({KEY_COLUMNS}) IN ({}) AND {time} + INTERVAL 0 SECOND < '{cutoff}'",
-            keys.join(",")
+            "DELETE {table} FROM ({}) AS expired STRAIGHT_JOIN {table} \
+             ON message_id = expired.id AND consumer_name = expired.consumer \
+             WHERE {time} + INTERVAL 0 SECOND < '{cutoff}'",
+            keys.join(" UNION ALL ")
         );
         let answers = Answers::<MySql>::to(conn, delete).await;
         removed += answers.error.map_or(Ok(answers.rows_affected), Err)?;

@@ -1,10 +1,12 @@
 //! What holds on one server or version by itself, and on another only with care. `tests/run --all-versions` has both.
 
+use std::time::Duration;
+
 use inbox_guarantees::script::{Script, Stage, run};
 use inbox_guarantees::{
     OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server, unique,
 };
-use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, PurgePolicy, State, Tx, inbox_handler};
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
 
@@ -92,4 +94,35 @@ async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql
     };
     tokio::join!(odd.execute(&sandbox.pool), work).0.unwrap();
     sandbox.assert_stored_once("m-1").await;
+}
+
+/// A scan would wait for that claim. Both servers like one for most of a table, and MySQL for a whole batch of keys.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_in_work_does_not_hold_up_the_purge_on_mysql() {
+    for expired in [6_000, 30] {
+        let sandbox = MySql::fresh(6).await;
+        let insert =
+            "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) VALUES";
+        let long_ago = MySql::in_seconds(-3_000_000);
+        let rows: Vec<_> = (0..expired)
+            .map(|n| format!("('old-{n}', 'billing', {long_ago})"))
+            .collect();
+        MySql::run(&sandbox.pool, &format!("{insert} {}", rows.join(","))).await;
+        let mut in_work = sandbox.pool.begin().await.unwrap();
+        let claim = format!("{insert} ('old-1 has a neighbour', 'billing', DEFAULT)");
+        in_work.execute(AssertSqlSafe(claim)).await.unwrap();
+        let purge = PurgePolicy::default().interval(Duration::from_secs(1));
+        let stage = Stage::start(
+            &sandbox.pool,
+            Script::default(),
+            mysql::charge::handler(),
+            |builder| builder.purge(purge),
+        )
+        .await;
+        eventually("all that expired is purged", || async {
+            sandbox.claims_total().await == 0
+        })
+        .await;
+        stage.stop().await;
+    }
 }
