@@ -3,14 +3,9 @@
 use std::time::Duration;
 
 use super::dialect::Dialect;
-use crate::tables::Tables;
 
 /// How many bytes a statement may need besides the payload.
 pub(super) const BESIDE_PAYLOAD: u64 = 1024 * 1024;
-
-/// The remedy for a missing table or column.
-pub(super) const RUN_MIGRATIONS: &str =
-    "run `inbox_runtime::migrate(&pool)` or add `.migrate_on_start()`";
 
 /// What the runtime will ask of the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,45 +68,4 @@ pub enum Severity {
     Warning,
     /// Not started.
     Problem,
-}
-
-/// Each table with the columns that this version needs.
-pub(super) fn required_columns(tables: &Tables) -> [(&str, &'static str); 4] {
-    [
-        (
-            tables.processed_name(),
-            "message_id consumer_name received_at message_type correlation_id payload_hash",
-        ),
-        (
-            tables.dead_letters_name(),
-            "id entry_key source consumer_name message_id message_type handler reason failure attempts \
-             headers payload first_failed_at last_failed_at replayed_at replayed_by replays",
-        ),
-        (
-            tables.attempts_name(),
-            "message_id consumer_name attempts first_failed_at last_failed_at last_failure starts",
-        ),
-        (
-            tables.messages_name(),
-            "id consumer_name message_id source status headers payload stored_at next_attempt_at \
-             claimed_at claimed_by claim_token",
-        ),
-    ]
-}
-
-/// Compares the columns that a table has with those that it needs.
-pub(super) fn check_columns(table: &str, required: &str, found: &[String]) -> Option<Finding> {
-    if found.is_empty() {
-        return Some(Finding::problem(format!(
-            "the table {table:?} does not exist; {RUN_MIGRATIONS}"
-        )));
-    }
-    let is_missing = |column: &&str| !found.iter().any(|found| found == column);
-    let missing: Vec<_> = required.split(' ').filter(is_missing).collect();
-    (!missing.is_empty()).then(|| {
-        Finding::problem(format!(
-            "the table {table:?} is older than this version: it has no column {}; {RUN_MIGRATIONS}",
-            missing.join(", ")
-        ))
-    })
 }

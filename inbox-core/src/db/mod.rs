@@ -5,7 +5,7 @@
 //!
 //! | file | subject |
 //! |---|---|
-//! | `migrate`, `inspect` | start-up: create the tables, check tables and settings |
+//! | `migrate`, `schema`, `inspect` | start-up: create the tables, check them, check the settings |
 //! | `session` | a worker's connection: begin, roll back, clean up after a handler |
 //! | `claim` | claim messages, and look at the claims that exist |
 //! | `commit` | fence and commit a handler's transaction |
@@ -36,6 +36,7 @@ mod mysql;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod retention;
+mod schema;
 mod session;
 #[cfg(feature = "sqlite")]
 mod sqlite;

@@ -10,12 +10,10 @@ use super::dialect::{Flavour, Statements};
 use super::errors::number;
 use super::session::Xid;
 use crate::db::dialect::TableNames;
-use crate::db::driver::{Answers, Query, one_row, run};
-use crate::db::inspect::{
-    BESIDE_PAYLOAD, Finding, Inspection, RUN_MIGRATIONS, Requisites, check_columns,
-    required_columns,
-};
+use crate::db::driver::{Answers, one_row, run};
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
 use crate::db::isolation::Isolation;
+use crate::db::schema::check_tables;
 use crate::db::session::{Sessions as _, TransactionOptions};
 use crate::tables::Tables;
 
@@ -31,7 +29,7 @@ pub(super) async fn inspect(
     let settings = Settings::read(conn).await?;
     let database = resolve_database(conn, tables).await?;
     let mut findings = match &database {
-        Some(database) => check_tables(conn, tables, database).await?,
+        Some(database) => check_tables::<MySql>(conn, tables, database).await?,
         None => vec![Finding::problem(
             "the pool's connections have no database: name one in their address, or with `.schema(..)`",
         )],
@@ -73,45 +71,6 @@ async fn flavour(conn: &mut MySqlConnection) -> sqlx::Result<Flavour> {
     let mut flavour = Flavour::of_version(&version);
     flavour.has_user_variables = run::<MySql>(conn, flavour.user_variables()).await.is_ok();
     Ok(flavour)
-}
-
-async fn check_tables(
-    conn: &mut MySqlConnection,
-    tables: &Tables,
-    database: &str,
-) -> sqlx::Result<Vec<Finding>> {
-    let mut findings = Vec::new();
-    for (table, required) in required_columns(tables) {
-        let select = |what: &str, view: &str| {
-            let text = format!(
-                "SELECT {what} FROM information_schema.{view} WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2"
-            );
-            Query::<MySql>::new(text).text(database).text(table)
-        };
-        let rows = select("COLUMN_NAME", "COLUMNS").all(conn).await?;
-        let found: Vec<_> = rows
-            .iter()
-            .map(|row| row.text(0))
-            .collect::<sqlx::Result<_>>()?;
-        findings.extend(check_columns(table, required, &found));
-        if found.is_empty() {
-            continue;
-        }
-        if table == tables.processed_name() && !found.iter().any(|name| name == "claim_nonce") {
-            findings.push(Finding::problem(format!(
-                "the table {table:?} has no column claim_nonce; {RUN_MIGRATIONS}"
-            )));
-        }
-        let engine = select("COALESCE(ENGINE, 'none: it is a view')", "TABLES");
-        let engine = engine.one(conn).await?.text(0)?;
-        if engine != "InnoDB" {
-            findings.push(Finding::problem(format!(
-                "the engine of the table {table:?} is {engine}: only InnoDB has transactions here; run \
-                 `ALTER TABLE {table} ENGINE = InnoDB`"
-            )));
-        }
-    }
-    Ok(findings)
 }
 
 fn check_server(

@@ -12,6 +12,7 @@ mod inspect;
 mod interrupt;
 mod migrate;
 mod retention;
+mod schema;
 mod session;
 mod stored;
 

@@ -9,9 +9,8 @@ use super::literals::text;
 use super::pooler;
 use crate::db::dialect::{Dialect as _, TableNames};
 use crate::db::driver::run;
-use crate::db::inspect::{
-    BESIDE_PAYLOAD, Finding, Inspection, Requisites, check_columns, required_columns,
-};
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::schema::check_tables;
 use crate::tables::Tables;
 
 pub(super) async fn inspect(
@@ -23,7 +22,7 @@ pub(super) async fn inspect(
     // One transaction, because behind a pooler what the driver prepares is gone after it.
     let mut tx = conn.begin().await?;
     let schema = resolve_schema(&mut tx, tables).await?;
-    let mut findings = check_tables(&mut tx, tables, &schema).await?;
+    let mut findings = check_tables::<Postgres>(&mut tx, tables, &schema).await?;
     let settings = Settings::read(&mut tx).await?;
     let restore_settings = restore_settings(&mut tx, &settings).await?;
     // Last, because a refusal aborts the transaction.
@@ -70,28 +69,6 @@ async fn resolve_schema(conn: &mut PgConnection, tables: &Tables) -> sqlx::Resul
     .fetch_one(conn)
     .await?;
     Ok(found.unwrap_or_else(|| "public".to_owned()))
-}
-
-async fn check_tables(
-    conn: &mut PgConnection,
-    tables: &Tables,
-    schema: &str,
-) -> sqlx::Result<Vec<Finding>> {
-    let mut findings = Vec::new();
-    for (table, required) in required_columns(tables) {
-        let found = sqlx::query_scalar(
-            "SELECT a.attname::text FROM pg_class c \
-             JOIN pg_namespace n ON n.oid = c.relnamespace \
-             JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
-             WHERE n.nspname = $1 AND c.relname = $2 AND c.relkind IN ('r', 'p')",
-        )
-        .bind(schema)
-        .bind(table)
-        .fetch_all(&mut *conn)
-        .await?;
-        findings.extend(check_columns(table, required, &found));
-    }
-    Ok(findings)
 }
 
 struct Settings {

@@ -24,6 +24,7 @@ mod pipeline;
 mod pooler;
 mod prepared;
 mod retention;
+mod schema;
 mod session;
 mod stored;
 

@@ -4,9 +4,8 @@ use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use crate::db::dialect::TableNames;
-use crate::db::inspect::{
-    BESIDE_PAYLOAD, Finding, Inspection, Requisites, check_columns, required_columns,
-};
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::schema::check_tables;
 use crate::tables::Tables;
 
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
@@ -37,11 +36,7 @@ pub(super) async fn inspect(
              connections; open a file, for example `sqlite://inbox.db?mode=rwc`",
             ));
     }
-    for (table, required) in required_columns(tables) {
-        let columns = sqlx::query_scalar("SELECT name FROM pragma_table_info($1)");
-        let found = columns.bind(table).fetch_all(&mut *conn).await?;
-        findings.extend(check_columns(table, required, &found));
-    }
+    findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
     check_settings(conn, &mut findings).await?;
     Ok(Inspection {
         findings,

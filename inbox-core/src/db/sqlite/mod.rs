@@ -8,6 +8,7 @@ mod errors;
 mod inspect;
 mod migrate;
 mod retention;
+mod schema;
 mod session;
 mod stored;
 

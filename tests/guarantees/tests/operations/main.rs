@@ -4,6 +4,7 @@
 
 mod asynchronous_commit;
 mod dead_letter_store;
+mod made_by_hand;
 mod retention;
 mod startup;
 mod tables;

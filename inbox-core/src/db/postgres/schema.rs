@@ -1,0 +1,118 @@
+//! Describes a table from PostgreSQL's catalog.
+
+use sqlx::{PgConnection, Postgres};
+
+use crate::db::driver::Query;
+use crate::db::schema::{Catalog, Column, Content, Index, Table, Unfit};
+
+/// Fence and purge find rows by `ctid`, which is unique only within one plain table.
+const TABLE: &str = "
+    SELECT c.oid::bigint,
+        CASE WHEN relkind = 'p' THEN 'partitioned'
+            WHEN relkind IN ('v', 'm') THEN 'a view'
+            WHEN relkind = 'f' THEN 'a foreign table'
+            WHEN relispartition THEN 'a partition'
+            WHEN relpersistence = 't' THEN 'temporary'
+            WHEN EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) THEN 'one that others inherit from' END,
+        EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c')::int,
+        (SELECT string_agg(privilege, ' ') FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) AS privilege
+            WHERE NOT has_table_privilege(c.oid, privilege))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE nspname = $1 AND relname = $2 AND relkind IN ('r', 'p', 'v', 'm', 'f')";
+
+const FLAWS: &str = "
+    SELECT format('is unlogged: a crash of the server empties it; run `ALTER TABLE %s SET LOGGED`', oid::regclass)
+        FROM pg_class WHERE oid = $1::oid AND relpersistence = 'u'
+    UNION ALL SELECT format('has a rule %I: it rewrites the statements of the inbox; drop it', rulename)
+        FROM pg_rewrite WHERE ev_class = $1::oid AND ev_enabled <> 'D'
+    UNION ALL SELECT 'has row-level security: it could hide rows from the inbox; disable it on this table'
+        WHERE row_security_active($1::oid)";
+
+const COLUMNS: &str = "
+    SELECT attname::text, format_type(atttypid, atttypmod), NULLIF(atttypmod, -1) - 4,
+        (SELECT collname::text FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
+        (NOT attnotnull)::int, pg_get_expr(adbin, adrelid),
+        (attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%')::int
+    FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+    WHERE attrelid = $1::oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+
+/// ON CONFLICT refuses a deferrable key, even beside one that is not.
+const INDEXES: &str = "
+    SELECT relname::text, (indisunique OR indisexclusion)::int,
+        CASE WHEN NOT indisvalid THEN 'is invalid' WHEN indpred IS NOT NULL THEN 'covers only some rows' END,
+        CASE WHEN indisexclusion THEN 'is an exclusion constraint' WHEN NOT indimmediate THEN 'is deferrable' END,
+        concat(COALESCE(attname::text, pg_get_indexdef(indexrelid, part + 1, true)),
+            (SELECT ' COLLATE ' || collname FROM pg_collation
+                WHERE oid = indcollation[part] AND oid <> attcollation AND NOT collisdeterministic))
+    FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+        CROSS JOIN generate_series(0, indnkeyatts - 1) AS part
+        LEFT JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[part]
+    WHERE indrelid = $1::oid ORDER BY relname, part";
+
+impl Catalog for Postgres {
+    async fn describe(
+        conn: &mut PgConnection,
+        schema: &str,
+        name: &str,
+    ) -> sqlx::Result<Option<Result<Table, Unfit>>> {
+        let select = Query::<Self>::new(TABLE).text(schema).text(name);
+        let Some(table) = select.optional(conn).await? else {
+            return Ok(None);
+        };
+        if let Some(kind) = table.optional_text(1)? {
+            return Ok(Some(Err(Unfit::being(&kind))));
+        }
+        let oid: i64 = table.integer(0)?;
+        let select = |text: &str| Query::<Self>::new(text).integer(oid);
+        let columns = select(COLUMNS).all(conn).await?;
+        let indexes = select(INDEXES).all(conn).await?;
+        let flaws = select(FLAWS).all(conn).await?;
+        Ok(Some(Ok(Table {
+            columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
+            indexes: Index::read_all(&indexes)?,
+            cascades: table.flag(2)?,
+            denied: table.text(3)?.split_whitespace().map(From::from).collect(),
+            flaws: flaws
+                .iter()
+                .map(|row| row.text(0))
+                .collect::<Result<_, _>>()?,
+        })))
+    }
+
+    fn holds(column: &Column, content: Content) -> bool {
+        let name = column.type_name.as_str();
+        match content {
+            Content::Id(bytes) | Content::Text(bytes) => {
+                (name == "text" || name.starts_with("character varying"))
+                    && column.has_room_for(bytes)
+            }
+            Content::Bytes(_) => name == "bytea",
+            Content::Integer(bytes) => name == "bigint" || (name == "integer" && bytes <= 4),
+            Content::Time => column.family() == "timestamp" && name.ends_with("with time zone"),
+        }
+    }
+
+    fn type_for(content: Content) -> String {
+        String::from(match content {
+            Content::Id(_) => "text COLLATE \"C\"",
+            Content::Text(_) => "text",
+            Content::Bytes(_) => "bytea",
+            Content::Integer(_) => "bigint",
+            Content::Time => "timestamptz",
+        })
+    }
+
+    fn is_now(default: &str) -> bool {
+        let function = default.trim_end_matches(|c: char| c.is_ascii_digit() || "()".contains(c));
+        matches!(
+            function.rsplit('.').next(),
+            Some(
+                "now"
+                    | "current_timestamp"
+                    | "transaction_timestamp"
+                    | "statement_timestamp"
+                    | "clock_timestamp"
+            )
+        )
+    }
+}

@@ -1,0 +1,134 @@
+//! What the statements rely on in each table. The migrations are one way to meet it.
+
+use Content::{Bytes, Id, Integer, Text, Time};
+use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
+
+use crate::dead_letter::FailureText;
+use crate::message::{ConsumerName, MAX_ID_BYTES};
+use crate::tables::Tables;
+
+/// What a column must give back unchanged. Sizes are bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Text that equals no other text.
+    Id(usize),
+    Text(usize),
+    Bytes(usize),
+    Integer(usize),
+    /// A moment that is the same in every time zone.
+    Time,
+}
+
+/// How a new row gets its value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Filled {
+    Always,
+    /// It is NULL otherwise.
+    Sometimes,
+    /// With this literal.
+    ByDefault(&'static str),
+    WithNow,
+    WithSerial,
+}
+
+pub(super) type NeededColumn = (&'static str, Content, Filled);
+
+pub(super) struct Needed<'a> {
+    pub(super) name: &'a str,
+    pub(super) columns: Vec<NeededColumn>,
+    /// The unique keys.
+    pub(super) keys: &'static [&'static [&'static str]],
+    /// The column by which the purge finds rows.
+    pub(super) expires_by: Option<&'static str>,
+    /// Those of a running inbox; an operator's acts need more.
+    pub(super) privileges: &'static [&'static str],
+}
+
+const MESSAGE_ID: Content = Id(MAX_ID_BYTES);
+const CONSUMER: Content = Id(ConsumerName::MAX_BYTES);
+const NAME: Content = Text(255);
+const NOTE: Content = Text(FailureText::MAX_BYTES);
+const HEADERS: Content = Text(1 << 30);
+const PAYLOAD: Content = Bytes(1 << 30);
+const IDENTITY: &[&str] = &["message_id", "consumer_name"];
+
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 4] {
+    let mut claims = Needed {
+        name: tables.processed_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("received_at", Time, WithNow),
+            ("message_type", NOTE, Sometimes),
+            ("correlation_id", NOTE, Sometimes),
+            ("payload_hash", Bytes(33), Always),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("received_at"),
+        privileges: &["SELECT", "INSERT", "DELETE"],
+    };
+    if claims_have_nonce {
+        claims.columns.push(("claim_nonce", Integer(8), Always));
+    }
+    let dead_letters = Needed {
+        name: tables.dead_letters_name(),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("entry_key", Bytes(32), Always),
+            ("source", NAME, Always),
+            ("consumer_name", CONSUMER, Sometimes),
+            ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("handler", NAME, Sometimes),
+            ("reason", Text(32), Always),
+            ("failure", NOTE, Always),
+            ("attempts", Integer(4), Always),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("first_failed_at", Time, Always),
+            ("last_failed_at", Time, WithNow),
+            ("replayed_at", Time, Sometimes),
+            ("replayed_by", NAME, Sometimes),
+            ("replays", Integer(4), ByDefault("0")),
+        ],
+        keys: &[&["id"], &["entry_key"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let attempts = Needed {
+        name: tables.attempts_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("attempts", Integer(4), Always),
+            ("first_failed_at", Time, WithNow),
+            ("last_failed_at", Time, WithNow),
+            ("last_failure", NOTE, Always),
+            ("starts", Integer(4), ByDefault("0")),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("last_failed_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let messages = Needed {
+        name: tables.messages_name(),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("consumer_name", CONSUMER, Always),
+            ("message_id", MESSAGE_ID, Always),
+            ("source", NAME, Always),
+            ("status", Text(10), ByDefault("'pending'")),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("stored_at", Time, WithNow),
+            ("next_attempt_at", Time, Always),
+            ("claimed_at", Time, Sometimes),
+            ("claimed_by", Text(32), Sometimes),
+            ("claim_token", Text(32), Sometimes),
+        ],
+        keys: &[&["id"], IDENTITY],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    [claims, dead_letters, attempts, messages]
+}

@@ -1,0 +1,307 @@
+//! Tables that somebody made by hand: refused in one sentence if the promise does not hold on them, else accepted.
+
+use inbox_guarantees::{
+    EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
+    on_each_database, order, unique,
+};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
+
+use Change::{Edit, Then};
+
+/// How tables differ from the published ones.
+#[derive(Debug, Clone, Copy)]
+enum Change {
+    /// The first place at which the published SQL has the one text has the other.
+    Edit(&'static str, &'static str),
+    /// Run after the published SQL; `CLAIMS` stands for the table of claims.
+    Then(&'static str),
+}
+
+/// Changes, and what the one problem that they cause says.
+type Case = (&'static [Change], &'static str);
+
+const KEY: &str = "PRIMARY KEY (message_id, consumer_name)";
+const NO_KEY: Change = Edit(KEY, "CHECK (1 = 1)");
+const PARTIAL_KEY: Change = Then(
+    "CREATE UNIQUE INDEX k ON CLAIMS (message_id, consumer_name) WHERE message_type IS NOT NULL",
+);
+
+#[rustfmt::skip]
+const REFUSED_EVERYWHERE: &[Case] = &[
+    (&[NO_KEY], "\"inbox_processed_messages\" has no unique key on (message_id, consumer_name)"),
+    (&[NO_KEY, Then("CREATE INDEX k ON CLAIMS (message_id, consumer_name)")], "has no unique key"),
+    (&[NO_KEY, NO_KEY, Then("CREATE UNIQUE INDEX k ON CLAIMS (message_id, consumer_name)")], "\"inbox_attempts\" has no unique key"),
+    (&[Edit("UNIQUE (message_id, consumer_name)", "CHECK (1 = 1)")], "\"inbox_messages\" has no unique key"),
+    (&[Edit("NOT NULL UNIQUE", "NOT NULL")], "\"inbox_dead_letters\" has no unique key on (entry_key)"),
+    (&[Edit(KEY, "PRIMARY KEY (message_id)")], "is on (message_id)"),
+    (&[Edit(KEY, "PRIMARY KEY (message_id, consumer_name, received_at)")], "is on (message_id, consumer_name, received_at)"),
+    (&[Then("CREATE UNIQUE INDEX k ON CLAIMS (payload_hash)")], "\"k\" that is on (payload_hash)"),
+    (&[Then("CREATE UNIQUE INDEX k ON inbox_messages (message_id)")], "\"k\" that is on (message_id)"),
+    (&[Edit("payload_hash", "tenant INT NOT NULL, payload_hash")], "column tenant"),
+    (&[Edit(", correlation_id", " NOT NULL, correlation_id")], "message_type that is NOT NULL"),
+    (&[Edit("DEFAULT 'pending'", "DEFAULT 'done'")], "the default 'pending'"),
+    (&[Edit("DEFAULT 'pending'", "")], "status without a default"),
+    (&[Then("ALTER TABLE CLAIMS RENAME TO other; CREATE VIEW CLAIMS AS SELECT * FROM other")], "view"),
+    (&[Edit("UNIQUE (message_id, consumer_name)",
+        "booking BIGINT, UNIQUE (message_id, consumer_name), FOREIGN KEY (booking) REFERENCES ledger (id) ON DELETE CASCADE")],
+        "ON DELETE CASCADE"),
+];
+
+const HARMLESS_EVERYWHERE: &[Change] = &[
+    Edit(
+        "payload_hash",
+        "note TEXT, tenant INT NOT NULL DEFAULT 1, payload_hash",
+    ),
+    Edit(KEY, "UNIQUE (consumer_name, message_id)"),
+    Then("CREATE UNIQUE INDEX wider ON CLAIMS (tenant, message_id, consumer_name)"),
+    Then("CREATE INDEX plain ON CLAIMS (payload_hash)"),
+];
+
+trait ByHand: TestDatabase {
+    const FOLDER: &str;
+    const REFUSED: &[Case];
+    const HARMLESS: &[Change];
+}
+
+#[rustfmt::skip]
+impl ByHand for Postgres {
+    const FOLDER: &str = "postgres";
+    const REFUSED: &[Case] = &[
+        (&[NO_KEY, PARTIAL_KEY], "only some rows"),
+        (&[Edit(KEY, "PRIMARY KEY (message_id, consumer_name) DEFERRABLE")], "is deferrable"),
+        (&[Then("ALTER TABLE CLAIMS ADD UNIQUE (message_id, consumer_name) DEFERRABLE")], "is deferrable"),
+        (&[NO_KEY, Then("CREATE UNIQUE INDEX k ON CLAIMS (message_id) INCLUDE (consumer_name)")], "is on (message_id)"),
+        (&[Then("CREATE UNIQUE INDEX k ON CLAIMS (lower(message_id), consumer_name)")], "lower(message_id)"),
+        (&[Then("ALTER TABLE CLAIMS ADD EXCLUDE (message_id WITH =)")], "exclusion"),
+        (&[Edit("message_id text", "message_id varchar(36)")], "character varying(36)"),
+        (&[Edit("message_id text", "message_id char(255)")], "character(255)"),
+        (&[Then("ALTER TABLE inbox_attempts ALTER message_id TYPE uuid USING NULL")], "type uuid"),
+        (&[Edit("payload bytea", "payload jsonb")], "make it bytea"),
+        (&[Edit("timestamptz", "timestamp")], "make it timestamptz"),
+        (&[Edit("now()", "'now'")], "the default (now())"),
+        (&[Edit("now()", "(now() AT TIME ZONE 'utc')")], "the default (now())"),
+        (&[Edit("GENERATED ALWAYS AS IDENTITY", "")], "id that does not number"),
+        (&[Then("ALTER TABLE inbox_dead_letters ALTER replayed_at SET DEFAULT now()")], "drop the default"),
+        (&[Edit("consumer_name) );", "consumer_name) ) PARTITION BY HASH (message_id);")], "is partitioned"),
+        (&[Edit("consumer_name) );", "consumer_name, received_at) ) PARTITION BY RANGE (received_at);")], "is partitioned"),
+        (&[Then("CREATE TABLE other () INHERITS (CLAIMS)")], "inherit"),
+        (&[Then("ALTER TABLE inbox_messages SET UNLOGGED")], "SET LOGGED"),
+        (&[Then("CREATE RULE r AS ON INSERT TO CLAIMS DO INSTEAD NOTHING")], "has a rule"),
+        (&[Then("ALTER TABLE CLAIMS ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")], "row-level security"),
+        (&[Then("REVOKE INSERT ON inbox_dead_letters FROM CURRENT_USER")], "grant INSERT"),
+    ];
+    const HARMLESS: &[Change] = &[
+        Edit("message_id text COLLATE \"C\"", "n bigserial PRIMARY KEY, u uuid UNIQUE DEFAULT gen_random_uuid(), message_id varchar(255)"),
+        Edit("now()", "CURRENT_TIMESTAMP"),
+        Edit("bigint GENERATED ALWAYS AS IDENTITY", "bigserial"),
+        PARTIAL_KEY,
+        // It does not apply to the table's owner.
+        Then("ALTER TABLE CLAIMS ENABLE ROW LEVEL SECURITY"),
+    ];
+}
+
+#[rustfmt::skip]
+impl ByHand for MySql {
+    const FOLDER: &str = "mysql";
+    const REFUSED: &[Case] = &[
+        (&[Edit(KEY, "PRIMARY KEY (message_id(20), consumer_name)")], "message_id(20)"),
+        (&[Edit("VARBINARY(255)", "VARCHAR(255) COLLATE utf8mb4_general_ci")], "collation utf8mb4_general_ci"),
+        // It ignores spaces at the end.
+        (&[Edit("VARBINARY(255)", "VARCHAR(255)")], "collation utf8mb4_bin"),
+        (&[Edit("VARBINARY(255)", "BINARY(255)")], "type binary(255)"),
+        (&[Edit("VARBINARY(255)", "VARBINARY(36)")], "make it VARBINARY(255)"),
+        (&[Edit("VARBINARY(33)", "VARBINARY(32)")], "payload_hash"),
+        (&[Edit("LONGBLOB", "BLOB")], "make it LONGBLOB"),
+        (&[Edit("LONGBLOB", "LONGTEXT")], "make it LONGBLOB"),
+        (&[Edit("LONGTEXT", "LONGTEXT CHARACTER SET latin1")], "latin1"),
+        (&[Edit("BIGINT UNSIGNED", "INT")], "claim_nonce"),
+        (&[Edit("DATETIME(6)", "TIMESTAMP(6)")], "make it DATETIME(6)"),
+        (&[Edit("(UTC_TIMESTAMP(6))", "CURRENT_TIMESTAMP(6)")], "the default (UTC_TIMESTAMP(6))"),
+        (&[Edit("AUTO_INCREMENT", "")], "id that does not number"),
+        (&[Edit(KEY, "PRIMARY KEY (message_id, consumer_name, received_at)"),
+           Then("ALTER TABLE CLAIMS PARTITION BY HASH (TO_DAYS(received_at)) PARTITIONS 2")], "received_at)"),
+    ];
+    const HARMLESS: &[Change] = &[
+        Edit("message_id VARBINARY(255)", "n BIGINT AUTO_INCREMENT PRIMARY KEY, MESSAGE_ID VARBINARY(500)"),
+        Then("ALTER TABLE inbox_attempts PARTITION BY KEY (message_id) PARTITIONS 2"),
+    ];
+}
+
+#[rustfmt::skip]
+impl ByHand for Sqlite {
+    const FOLDER: &str = "sqlite";
+    const REFUSED: &[Case] = &[
+        (&[NO_KEY, PARTIAL_KEY], "only some rows"),
+        (&[Edit("message_id TEXT", "message_id TEXT COLLATE NOCASE")], "collation NOCASE"),
+        (&[Edit("consumer_name TEXT,", "consumer_name TEXT COLLATE RTRIM,")], "collation RTRIM"),
+        (&[Edit(KEY, "PRIMARY KEY (message_id COLLATE NOCASE, consumer_name)")], "message_id COLLATE NOCASE"),
+        (&[Then("CREATE UNIQUE INDEX k ON CLAIMS (lower(message_id), consumer_name)")], "an expression"),
+        (&[Edit("payload_hash BLOB", "payload_hash BLOB UNIQUE ON CONFLICT REPLACE")], "is on (payload_hash)"),
+        // It would store "01" as 1.
+        (&[Edit("message_id TEXT", "message_id STRING")], "type STRING"),
+        (&[Edit("'now'", "'now', 'localtime'")], "localtime"),
+        (&[Edit("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT PRIMARY KEY")], "id that does not number"),
+    ];
+    const HARMLESS: &[Change] = &[
+        Edit("message_id TEXT", "n INTEGER PRIMARY KEY, MESSAGE_ID VARCHAR(1)"),
+        Edit("TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))", "DATETIME DEFAULT CURRENT_TIMESTAMP"),
+        // The claim's own ON CONFLICT comes first.
+        Edit("(consumer_name, message_id)", "(consumer_name, message_id) ON CONFLICT REPLACE"),
+        PARTIAL_KEY,
+    ];
+}
+
+/// The migrations of a database on one line, with single spaces.
+fn published(folder: &str) -> String {
+    let folder = format!(
+        "{}/../../inbox-core/migrations/{folder}",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    let files = std::fs::read_dir(folder).unwrap();
+    let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+    files.sort();
+    let sql: String = files
+        .iter()
+        .map(|file| std::fs::read_to_string(file).unwrap())
+        .collect();
+    let lines = sql.lines().filter(|line| !line.starts_with("--"));
+    let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
+    // Such a table could not be without its key.
+    words.join(" ").replace(" WITHOUT ROWID", "")
+}
+
+async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
+    let mut sql = published(Db::FOLDER);
+    for change in changes {
+        match change {
+            Edit(from, to) => {
+                assert!(sql.contains(from), "no {from:?} in {sql}");
+                sql = sql.replacen(from, to, 1);
+            }
+            Then(more) => sql += &format!("{more};"),
+        }
+    }
+    let ours = [
+        "other",
+        "CLAIMS",
+        "inbox_attempts",
+        "inbox_messages",
+        "inbox_dead_letters",
+    ];
+    let sql = ours
+        .map(|table| format!("DROP TABLE IF EXISTS {table};"))
+        .concat()
+        + &sql;
+    Db::run(
+        &sandbox.pool,
+        &sql.replace("CLAIMS", "inbox_processed_messages"),
+    )
+    .await;
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    async fn build(pool: &Pool<Db>, broker: &MemoryBroker) -> Result<Inbox<Db>, BuildError> {
+        Inbox::builder(pool.clone()).source("orders", broker.queue("orders")).register(charge::handler()).build().await
+    }
+
+    /// Fails with all problems, unless there is one and it says this.
+    pub(super) async fn refusal(pool: &Pool<Db>, says: &str) -> Result<(), Vec<String>> {
+        let refused = build(pool, &MemoryBroker::new()).await.err();
+        match refused.as_ref().map_or(&[][..], BuildError::problems) {
+            [problem] if problem.contains(says) => Ok(()),
+            problems => Err(problems.to_vec()),
+        }
+    }
+
+    #[tokio::test]
+    async fn each_flaw_of_a_table_is_one_problem() {
+        let sandbox = Db::fresh(8).await;
+        let mut wrong = Vec::new();
+        for (changes, says) in [REFUSED_EVERYWHERE, Db::REFUSED].concat() {
+            make_tables(&sandbox, changes).await;
+            if let Err(problems) = refusal(&sandbox.pool, says).await {
+                wrong.push(format!("{changes:?}: {problems:?}"));
+            }
+            if says == "view" {
+                Db::run(&sandbox.pool, "DROP VIEW inbox_processed_messages").await;
+            }
+        }
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
+
+    #[tokio::test]
+    async fn tables_that_differ_harmlessly_keep_the_promise() {
+        let (log, _guard) = EventLog::of_thread();
+        let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
+        let slow = [Edit("(received_at)", "(consumer_name, received_at)")];
+        make_tables(&sandbox, &[HARMLESS_EVERYWHERE, Db::HARMLESS, &slow].concat()).await;
+        let running = Running::start(build(&sandbox.pool, &broker).await.unwrap());
+        let ids = ["m", "M", "1", "01"];
+        for id in ids.repeat(2) {
+            broker.publish("orders", order(id));
+            all_acked(&broker).await;
+        }
+        running.stop().await;
+        sandbox.assert_stored_exactly(ids.map(String::from)).await;
+        assert_eq!(log.text().matches("has no index").count(), 1, "{}", log.text());
+    }
+}
+
+#[tokio::test]
+async fn a_key_whose_creation_failed_is_refused_on_postgres() {
+    let sandbox = Postgres::fresh(8).await;
+    let twice =
+        Then("INSERT INTO CLAIMS (message_id, consumer_name) VALUES ('m', 'c'), ('m', 'c')");
+    make_tables(&sandbox, &[NO_KEY, twice]).await;
+    let create = "CREATE UNIQUE INDEX CONCURRENTLY k ON inbox_processed_messages (message_id, consumer_name)";
+    sandbox.pool.execute(create).await.unwrap_err();
+    postgres::refusal(&sandbox.pool, "is invalid")
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_collation_that_is_not_deterministic_is_refused_on_postgres() {
+    let sandbox = Postgres::fresh(8).await;
+    // A real one needs ICU, which not every build of the server has.
+    let admin: PgConnectOptions = environment("POSTGRES_ADMIN_URL").parse().unwrap();
+    let admin = admin.database(sandbox.pool.connect_options().get_database().unwrap());
+    let create = "CREATE COLLATION loose FROM \"C\";
+                  UPDATE pg_collation SET collisdeterministic = false WHERE collname = 'loose'";
+    Postgres::run(&Pool::connect_lazy_with(admin), create).await;
+    let in_a_key =
+        Then("CREATE UNIQUE INDEX k ON CLAIMS (message_id COLLATE loose, consumer_name)");
+    for (change, says) in [
+        (
+            Edit("\"C\"", "loose"),
+            "message_id with the collation loose",
+        ),
+        (in_a_key, "message_id COLLATE loose"),
+    ] {
+        make_tables(&sandbox, &[change]).await;
+        postgres::refusal(&sandbox.pool, says).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_missing_privilege_is_refused_on_mysql() {
+    let (sandbox, user) = (MySql::fresh(2).await, unique("u"));
+    let grant = format!(
+        "CREATE USER {user} IDENTIFIED BY 'u'; GRANT SELECT, INSERT, UPDATE ON * TO {user};
+         GRANT DELETE ON inbox_processed_messages TO {user}; GRANT DELETE ON inbox_attempts TO {user}"
+    );
+    MySql::run(&sandbox.pool, &grant).await;
+    let options: MySqlConnectOptions = sandbox.url.parse().unwrap();
+    let pool = MySqlPoolOptions::new().connect_lazy_with(options.username(&user).password("u"));
+    mysql::refusal(&pool, "grant DELETE").await.unwrap();
+}
