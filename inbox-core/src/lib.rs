@@ -32,6 +32,8 @@ pub use broker::{
     Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, PublishError, Publisher,
     Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
+#[doc(hidden)]
+pub use db::ClosedUnlessDone;
 pub use db::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect, Done,
     ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Isolation,

@@ -29,7 +29,7 @@ pub struct Tx<Db: InboxDatabase> {
 pub(crate) enum OnDrop {
     /// A unit test's: roll back and return it to the pool.
     RollBack,
-    /// A worker's: its session is prepared and perhaps in the middle of something. Never back to the pool.
+    /// Its session is prepared for a worker, or in the middle of something. Never back to the pool.
     Close,
     /// A worker's, reset.
     Return,
@@ -38,14 +38,16 @@ pub(crate) enum OnDrop {
 impl<Db: InboxDatabase> Tx<Db> {
     /// Begins a transaction on a connection of `pool`, for calling a handler in a unit test.
     ///
-    /// There is no claim in it, and it is rolled back on drop.
+    /// There is no claim in it, and it is rolled back on drop. Dropping this future closes the connection.
     ///
     /// # Errors
     ///
     /// What the pool or the database answers.
     pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
-        let mut tx = Self::new(pool.acquire().await?, OnDrop::RollBack);
+        // Until BEGIN is answered, the driver knows of nothing to roll back.
+        let mut tx = Self::new(pool.acquire().await?, OnDrop::Close);
         Db::TransactionManager::begin(&mut tx.conn, None).await?;
+        tx.on_drop = OnDrop::RollBack;
         Ok(tx)
     }
 

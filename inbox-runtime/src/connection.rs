@@ -3,8 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use inbox_core::InboxDatabase;
-use sqlx::pool::PoolConnection;
+pub(crate) use inbox_core::ClosedUnlessDone;
 
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -22,28 +21,4 @@ pub(crate) async fn limited<T>(
 pub(crate) fn timed_out(what: &str) -> sqlx::Error {
     let text = format!("{what} took longer than its limit");
     io::Error::new(io::ErrorKind::TimedOut, text).into()
-}
-
-/// A connection that goes back to the pool only when its transaction is known to have ended. A driver that is dropped
-/// while BEGIN is under way need not know of the transaction, and would give it to the pool's next user.
-pub(crate) struct ClosedUnlessDone<Db: InboxDatabase> {
-    pub(crate) conn: PoolConnection<Db>,
-    pub(crate) is_done: bool,
-}
-
-impl<Db: InboxDatabase> ClosedUnlessDone<Db> {
-    pub(crate) const fn new(conn: PoolConnection<Db>) -> Self {
-        Self {
-            conn,
-            is_done: false,
-        }
-    }
-}
-
-impl<Db: InboxDatabase> Drop for ClosedUnlessDone<Db> {
-    fn drop(&mut self) {
-        if !self.is_done {
-            self.conn.close_on_drop();
-        }
-    }
 }

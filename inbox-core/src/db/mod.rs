@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `migrate`, `schema`, `inspect` | start-up: create the tables, check them, check the settings |
 //! | `session` | a worker's connection: begin, roll back, clean up after a handler |
+//! | `checkout` | any other connection: closed unless its work came to an end |
 //! | `claim` | claim messages, and look at the claims that exist |
 //! | `commit` | fence and commit a handler's transaction |
 //! | `attempts`, `stored`, `dead_letters` | failures: count, park, give up |
@@ -21,6 +22,7 @@
 )]
 
 pub(crate) mod attempts;
+mod checkout;
 pub(crate) mod claim;
 pub(crate) mod commit;
 mod database;
@@ -42,6 +44,7 @@ mod session;
 mod sqlite;
 mod stored;
 
+pub use checkout::ClosedUnlessDone;
 pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};
 pub use commit::{CommitOutcome, Done};
 pub use database::InboxDatabase;

@@ -12,6 +12,7 @@ use inbox_core::{
 use super::assemble::assemble;
 use super::checks;
 use super::config::Config;
+use crate::connection::ClosedUnlessDone;
 use crate::inbox::Inbox;
 use crate::model::listens_to;
 use crate::operate::migrate_tables;
@@ -74,7 +75,9 @@ async fn inspect_database<Db: InboxDatabase>(
         behind_pooler: settings.behind_pooler,
     };
     let inspecting = async {
-        let mut inspection = Db::inspect(&mut *pool.acquire().await?, tables, &requisites).await?;
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let mut inspection = Db::inspect(&mut conn.conn, tables, &requisites).await?;
+        conn.done();
         if !settings.behind_pooler && Db::share_sessions(pool).await? {
             inspection
                 .findings

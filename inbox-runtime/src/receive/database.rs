@@ -136,7 +136,6 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
             0 => Vec::new(),
             _ => Db::lease(&mut conn.conn, statements, &terms).await?,
         };
-        conn.is_done = true;
         let is_full = leased.len() >= terms.most;
         for message in leased {
             if let Some(slot) = self.prefetch.slot().await {
@@ -145,7 +144,10 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
         }
         // Asked without room too: the health report wants to know whether the database answers.
         let asking = Db::next_due(&mut conn.conn, statements, terms.consumers);
-        let due = cx.unless_stopped(asking).await.transpose()?.flatten();
+        let Some(due) = cx.unless_stopped(asking).await.transpose()? else {
+            return Ok(None);
+        };
+        conn.done();
         if is_full {
             return Ok(Some(Again::WhenThereIsRoom));
         }

@@ -2,6 +2,7 @@
 
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
+use crate::db::checkout::ClosedUnlessDone;
 use crate::db::driver::{one_row, run};
 use crate::db::inspect::Finding;
 
@@ -59,13 +60,13 @@ pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
     }
     let mut one = pool.acquire().await?;
     // The application may have all the others.
-    let Ok(mut other) = pool.acquire().await else {
+    let Ok(mut other) = pool.acquire().await.map(ClosedUnlessDone::new) else {
         return Ok(false);
     };
     let own = session_of(&mut one).await?;
     // More than once, for a pooler that gives its sessions out in turn.
     for _ in 0..3 {
-        let mut holding = other.begin().await?;
+        let mut holding = other.conn.begin().await?;
         let held = session_of(&mut holding).await?;
         let after = session_of(&mut one).await?;
         holding.rollback().await?;
@@ -74,6 +75,7 @@ pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
             return Ok(true);
         }
     }
+    other.done();
     Ok(false)
 }
 

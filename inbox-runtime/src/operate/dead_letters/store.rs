@@ -10,6 +10,7 @@ use inbox_core::{
 use sqlx::Pool;
 
 use super::error::DeadLetterError;
+use crate::connection::ClosedUnlessDone;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,10 +82,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             longest_handler: Duration::ZERO,
             behind_pooler,
         };
-        let inspected = {
-            let mut conn = pool.acquire().await?;
-            Db::inspect(&mut conn, tables, &requisites).await
-        };
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let inspected = Db::inspect(&mut conn.conn, tables, &requisites).await;
+        conn.is_done = inspected.is_ok();
         let Inspection {
             findings,
             statements,

@@ -9,4 +9,5 @@
 
 mod assertions;
 mod inboxes;
+mod public;
 mod sessions;

@@ -21,7 +21,7 @@ use crate::inboxes::Wired as _;
 
 /// Polls `future` at most so often, then drops it: at once, or when it would be polled again, which is when what it
 /// waited for has come.
-async fn polled<F: Future>(polls: usize, at_once: bool, future: F) -> Option<F::Output> {
+pub(crate) async fn polled<F: Future>(polls: usize, at_once: bool, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut left = polls;
     poll_fn(|context| {
@@ -88,7 +88,7 @@ const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> Done<'a> {
 }
 
 /// Where sessions have their connections from.
-trait Answering: TestDatabase {
+pub(crate) trait Answering: TestDatabase {
     /// A pool whose answers are not there before somebody waits for them.
     async fn unhurried(sandbox: &Sandbox<Self>) -> (Pool<Self>, Option<Tap>) {
         (sandbox.pool.clone(), None)

@@ -1,0 +1,39 @@
+//! Keeps what a dropped future left half done away from the pool's next user.
+
+use sqlx::Database;
+use sqlx::pool::PoolConnection;
+
+/// A connection that goes back to the pool only when its transaction is known to have ended.
+///
+/// A driver that is dropped while BEGIN is under way need not know of the transaction, and would not roll it back.
+#[derive(Debug)]
+pub struct ClosedUnlessDone<Db: Database> {
+    /// The connection.
+    pub conn: PoolConnection<Db>,
+    /// Whether nothing is open or under way on it.
+    pub is_done: bool,
+}
+
+impl<Db: Database> ClosedUnlessDone<Db> {
+    /// Guards a connection whose work is not done yet.
+    #[must_use]
+    pub const fn new(conn: PoolConnection<Db>) -> Self {
+        Self {
+            conn,
+            is_done: false,
+        }
+    }
+
+    /// Returns the connection to the pool.
+    pub fn done(mut self) {
+        self.is_done = true;
+    }
+}
+
+impl<Db: Database> Drop for ClosedUnlessDone<Db> {
+    fn drop(&mut self) {
+        if !self.is_done {
+            self.conn.close_on_drop();
+        }
+    }
+}
