@@ -4,10 +4,14 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Isolation {
-    /// Each statement sees what was committed before it. The level that the guarantees are proven for.
+    /// Each statement sees what was committed before it. Two handlers that read a row and then write it can
+    /// overwrite each other's update, unless they read it `FOR UPDATE`.
     #[default]
     ReadCommitted,
-    /// All statements see one snapshot; conflicts are retried.
+    /// A row that was read stays as it is, and no update is lost; conflicts are retried.
+    ///
+    /// On MariaDB this switches `innodb_snapshot_isolation` on. A server without that setting, as MySQL, would lose
+    /// updates at its own level of this name, and runs [`Serializable`](Self::Serializable) instead.
     RepeatableRead,
     /// As if one transaction ran after another; conflicts are retried.
     Serializable,

@@ -89,6 +89,9 @@ impl Baseline {
         } else {
             names.extend(MYSQL_SETTINGS);
         }
+        if flavour.has_snapshot_isolation {
+            names.push("innodb_snapshot_isolation");
+        }
         let values = list(&names, |name| format!("CAST(@@SESSION.{name} AS CHAR)"));
         let fingerprint = fingerprint(flavour);
         let select = format!("SELECT {values}; {fingerprint}");

@@ -56,6 +56,8 @@ pub(super) struct Flavour {
     version: (u32, u32),
     /// Whether the account may run [`user_variables`](Self::user_variables).
     pub(super) has_user_variables: bool,
+    /// Whether it can refuse a write to a row that changed after the snapshot.
+    pub(super) has_snapshot_isolation: bool,
 }
 
 impl Flavour {
@@ -73,6 +75,7 @@ impl Flavour {
             is_mariadb,
             version: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
             has_user_variables: false,
+            has_snapshot_isolation: false,
         }
     }
 

@@ -70,6 +70,8 @@ async fn flavour(conn: &mut MySqlConnection) -> sqlx::Result<Flavour> {
     let version = one_row::<MySql>(conn, "SELECT VERSION()").await?.text(0)?;
     let mut flavour = Flavour::of_version(&version);
     flavour.has_user_variables = run::<MySql>(conn, flavour.user_variables()).await.is_ok();
+    let probe = "SELECT @@innodb_snapshot_isolation";
+    flavour.has_snapshot_isolation = run::<MySql>(conn, probe).await.is_ok();
     Ok(flavour)
 }
 

@@ -12,6 +12,7 @@ use super::interrupt::Interrupt;
 use crate::db::dialect::list;
 use crate::db::driver::{begin_counted, check_depth, one_row, run, unwind_to};
 use crate::db::errors::garbled;
+use crate::db::isolation::Isolation;
 use crate::db::session::{Sessions, TransactionOptions};
 
 /// What is known of a session.
@@ -113,11 +114,20 @@ impl Sessions for MySql {
                 "{name} = IF(@@{name} > 0 AND @@{name} < {most}, @@{name}, CAST({most} AS UNSIGNED))"
             )
         });
+        // InnoDB's own REPEATABLE READ reads from the snapshot, but writes over what was committed since.
+        let (isolation, check_writes) = match options.isolation {
+            Isolation::RepeatableRead if statements.flavour.has_snapshot_isolation => (
+                Isolation::RepeatableRead,
+                ", innodb_snapshot_isolation = ON",
+            ),
+            Isolation::RepeatableRead => (Isolation::Serializable, ""),
+            other => (other, ""),
+        };
         format!(
-            "SET SESSION innodb_lock_wait_timeout = {wait}, {limits}; \
+            "SET SESSION innodb_lock_wait_timeout = {wait}, {limits}{check_writes}; \
              SET SESSION TRANSACTION ISOLATION LEVEL {level}, READ WRITE",
             wait = seconds(options.claim_timeout),
-            level = options.isolation.as_sql(),
+            level = isolation.as_sql(),
         )
     }
 

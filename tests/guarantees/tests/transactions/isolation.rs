@@ -237,12 +237,14 @@ mod mysql {
         ASK,
         "READ-COMMITTED"
     );
+    // Neither server's own REPEATABLE READ would do: see `lost_updates`.
     at_level!(
         repeatable_read,
         MySql,
         "repeatable read",
-        ASK,
-        "REPEATABLE-READ"
+        "SELECT IF(/*M! @@tx_isolation = 'REPEATABLE-READ' AND @@innodb_snapshot_isolation */ \
+         /*!80000 @@transaction_isolation = 'SERIALIZABLE' */, 'loses no update', 'another level')",
+        "loses no update"
     );
     at_level!(serializable, MySql, "serializable", ASK, "SERIALIZABLE");
 }

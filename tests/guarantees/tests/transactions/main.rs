@@ -5,6 +5,7 @@
 mod fence;
 mod isolation;
 mod leftovers;
+mod lost_updates;
 mod pooler;
 mod round_trips;
 mod sessions;
