@@ -1,11 +1,11 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
 use std::borrow::Cow;
-use std::time::{Duration, SystemTime};
 
 use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
 use super::dialect::{Dialect, TableNames};
 use super::driver::{Query, Row};
+use super::time::moment;
 use super::{attempts, stored};
 use crate::dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
@@ -346,14 +346,4 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         last_failed_at: moment(row.integer(13)?),
         replayed_at: row.optional_integer(14)?.map(moment),
     })
-}
-
-fn moment(microseconds: i64) -> SystemTime {
-    let distance = Duration::from_micros(microseconds.unsigned_abs());
-    let moment = if microseconds < 0 {
-        SystemTime::UNIX_EPOCH.checked_sub(distance)
-    } else {
-        SystemTime::UNIX_EPOCH.checked_add(distance)
-    };
-    moment.unwrap_or(SystemTime::UNIX_EPOCH)
 }

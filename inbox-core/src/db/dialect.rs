@@ -36,6 +36,12 @@ pub trait Dialect: Driver {
     /// A time as microseconds since 1970.
     fn epoch_microseconds(time: &str) -> String;
 
+    /// The condition that the time in `column` has come at `moment`.
+    #[must_use]
+    fn has_come(column: &str, moment: &str) -> String {
+        format!("{column} <= {moment}")
+    }
+
     /// Quotes a name.
     #[must_use]
     fn quoted(name: &str) -> String {

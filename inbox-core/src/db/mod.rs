@@ -13,7 +13,7 @@
 //! | `attempts`, `stored`, `dead_letters` | failures: count, park, give up |
 //! | `retention` | the purge |
 //! | `errors` | what an error code means |
-//! | `dialect`, `driver` | how shared SQL is spelled and sent |
+//! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
 
 // No database uses all of the shared helpers.
 #![cfg_attr(
@@ -43,6 +43,7 @@ mod session;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod stored;
+mod time;
 
 pub use checkout::ClosedUnlessDone;
 pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};

@@ -1,8 +1,10 @@
 //! The purge: deletes claims and counted failures that are older than the retention.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::dialect::{Dialect, TableNames};
+use super::driver::one_row;
+use super::time::moment;
 
 /// How long a batch waits for a lock: whoever holds it has more important things to do.
 pub(super) const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -12,11 +14,18 @@ pub(super) const STATEMENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Removes what is older than the retention, in batches.
 pub trait Retention: Dialect {
+    /// Reads the database's clock.
+    fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
+        async move {
+            let select = format!("SELECT {}", Self::epoch_microseconds(Self::CURRENT_TIME));
+            one_row::<Self>(conn, select).await?.integer(0).map(moment)
+        }
+    }
+
     /// Runs one batch in one short transaction of its own, which waits for no other session for long.
     ///
     /// It examines at most so many expired rows, the oldest first, and finds them by their time in an index. It
-    /// removes those that nothing open needs: no open dead letter and no message that waits in the database. Cutoff
-    /// and clock are the database's.
+    /// removes those that nothing open needs: no open dead letter and no message that waits in the database.
     ///
     /// Only one session at a time runs batches: who does is decided inside the transaction and ends with it.
     ///
@@ -36,8 +45,8 @@ pub trait Retention: Dialect {
 pub struct PurgeBatch<'a> {
     /// Which rows.
     pub rows: Expiring,
-    /// The age at which they expire.
-    pub older_than: Duration,
+    /// Rows from before this time have expired. The batch itself reads no clock.
+    pub cutoff: SystemTime,
     /// How many rows it examines, and so removes, at most.
     pub limit: u32,
     /// Where the batch before it came to; `None`: it begins with the oldest row.

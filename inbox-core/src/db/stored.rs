@@ -1,6 +1,6 @@
 //! Messages that wait in the database: parked for their next attempt, or to be replayed.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use sqlx::Connection as _;
@@ -8,6 +8,7 @@ use sqlx::Connection as _;
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use super::dialect::{Dialect, list};
 use super::driver::{Query, Row};
+use super::time::moment;
 use crate::message::{Envelope, InvalidDocument};
 
 /// The table of messages that wait in the database.
@@ -59,16 +60,17 @@ pub trait MessageStore: Dialect {
         terms: &LeaseTerms<'_>,
     ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
 
-    /// How long until the next message of these consumers is due: zero if one is due now, `None` if none waits.
+    /// The database's time, and how long until the next message of these consumers is due: zero if one is due now,
+    /// `None` if none waits.
     fn next_due(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         consumers: &[&str],
-    ) -> impl Future<Output = sqlx::Result<Option<Duration>>> + Send {
+    ) -> impl Future<Output = sqlx::Result<(SystemTime, Option<Duration>)>> + Send {
         async move {
             let select = Query::<Self>::new(format!(
-                "SELECT ({due}) - ({now}) FROM {messages} \
-                 WHERE status = 'pending' AND {of_consumers} ORDER BY next_attempt_at LIMIT 1",
+                "SELECT {now}, (SELECT {due} FROM {messages} \
+                 WHERE status = 'pending' AND {of_consumers} ORDER BY next_attempt_at LIMIT 1)",
                 due = Self::epoch_microseconds("next_attempt_at"),
                 now = Self::epoch_microseconds(Self::CURRENT_TIME),
                 messages = Self::table_names(statements).messages,
@@ -76,8 +78,43 @@ pub trait MessageStore: Dialect {
             ));
             let select = consumers.iter().copied().fold(select, Query::id);
             let row = autocommit(conn, statements, select).await?.pop();
-            row.map(|row| row.integer(0).map(Duration::from_micros))
-                .transpose()
+            let row = row.ok_or(sqlx::Error::RowNotFound)?;
+            let (now, due) = (
+                moment(row.integer(0)?),
+                row.optional_integer(1)?.map(moment),
+            );
+            Ok((
+                now,
+                due.map(|due| due.duration_since(now).unwrap_or_default()),
+            ))
+        }
+    }
+
+    /// Moves to the present what was parked or leased more than `tolerance` in the future, by a clock that has been
+    /// set back since: the message is due, the lease begins anew. Commits by itself.
+    fn redate(
+        conn: &mut Self::Connection,
+        statements: &Self::Statements,
+        tolerance: Duration,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            let messages = &Self::table_names(statements).messages;
+            let (now, future) = (Self::CURRENT_TIME, Self::now_plus("$1"));
+            let is_misdated = format!("stored_at > {future} OR claimed_at > {future}");
+            let query = |text: String| Query::<Self>::new(text).integer(tolerance.as_micros());
+            // Reads first, because on MySQL and SQLite an UPDATE takes locks even if it finds nothing.
+            let any = query(format!(
+                "SELECT 1 FROM {messages} WHERE {is_misdated} LIMIT 1"
+            ));
+            if autocommit(conn, statements, any).await?.is_empty() {
+                return Ok(());
+            }
+            let update = query(format!(
+                "UPDATE {messages} SET stored_at = {now}, next_attempt_at = {now}, \
+                     claimed_at = CASE WHEN claimed_at IS NOT NULL THEN {now} END \
+                 WHERE {is_misdated}"
+            ));
+            autocommit(conn, statements, update).await.map(drop)
         }
     }
 
@@ -109,11 +146,12 @@ pub trait MessageStore: Dialect {
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         async move {
             let update = Query::<Self>::new(format!(
-                "UPDATE {messages} SET status = 'pending', next_attempt_at = {due}, \
+                "UPDATE {messages} SET status = 'pending', stored_at = {now}, next_attempt_at = {due}, \
                      claimed_at = NULL, claimed_by = NULL, claim_token = NULL \
                  WHERE id = $1 AND claim_token = $2",
                 messages = Self::table_names(statements).messages,
-                due = Self::now_plus("$3"),
+                now = Self::CURRENT_TIME,
+due = Self::now_plus("$3"),
             ))
             .integer(lease.row)
             .text(&*lease.token)
@@ -197,13 +235,14 @@ impl<'a> Leasing<'a> {
         Self {
             terms,
             expired: format!(
-                "SELECT id FROM {messages} WHERE status = 'processing' AND claimed_at < {} \
+                "SELECT id FROM {messages} WHERE status = 'processing' AND {} \
                  AND {of_consumers} ORDER BY claimed_at LIMIT $2",
-                Db::now_plus("-$3"),
+                Db::has_come("claimed_at", &Db::now_plus("-$3")),
             ),
             due: format!(
-                "SELECT id FROM {messages} WHERE status = 'pending' AND next_attempt_at <= {now} \
-                 AND {of_consumers} ORDER BY next_attempt_at LIMIT $2"
+                "SELECT id FROM {messages} WHERE status = 'pending' AND {} \
+                 AND {of_consumers} ORDER BY next_attempt_at LIMIT $2",
+                Db::has_come("next_attempt_at", now),
             ),
             set_leased: format!(
                 "status = 'processing', claimed_at = {now}, claimed_by = $4, claim_token = $1"
@@ -257,6 +296,7 @@ pub(super) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> 
         ("source", "excluded.source"),
         ("headers", "excluded.headers"),
         ("payload", "excluded.payload"),
+        ("stored_at", Db::CURRENT_TIME),
         ("next_attempt_at", "excluded.next_attempt_at"),
         ("claimed_at", "NULL"),
         ("claimed_by", "NULL"),

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::model::{Context, Registered, Route, Sharing, SharingLimits, listens_to};
-use crate::observe::{Counters, Monitor};
+use crate::observe::{Clock, Counters, Monitor};
 use crate::receive::{BrokerReceiver, Demands};
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
@@ -27,6 +27,7 @@ const EXCLUSIVE_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
     layout: Layout<Db>,
+    clock: Clock,
     asked: Vec<(Learned, Demands)>,
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
@@ -85,6 +86,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         exclusive: Exclusive::default(),
         parked: Notify::new(),
         monitor: monitor(&any_source.handlers, &receivers),
+        clock,
         hook: config.hook,
         stop,
         cut_off: CancellationToken::new(),

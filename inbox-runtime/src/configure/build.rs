@@ -15,6 +15,7 @@ use super::config::Config;
 use crate::connection::ClosedUnlessDone;
 use crate::inbox::Inbox;
 use crate::model::listens_to;
+use crate::observe::Clock;
 use crate::operate::migrate_tables;
 use crate::receive::{Demands, Storable};
 
@@ -23,7 +24,8 @@ const LEARN_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox<Db>, BuildError> {
     let mut problems = checks::problems(&config);
-    let inspection = inspect_database(&config).await;
+    let clock = Clock::new(config.settings.retention);
+    let inspection = inspect_database(&config, &clock).await;
     match &inspection {
         Ok(inspection) => {
             for finding in &inspection.findings {
@@ -46,16 +48,17 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     }
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
-            assemble(config, Layout::new(inspection.statements), asked)
+            assemble(config, Layout::new(inspection.statements), clock, asked)
         }
         _ => None,
     };
     inbox.ok_or(BuildError { problems })
 }
 
-/// Migrates if asked to, then looks at tables and settings.
+/// Migrates if asked to, then looks at tables, settings and the clock.
 async fn inspect_database<Db: InboxDatabase>(
     config: &Config<Db>,
+    clock: &Clock,
 ) -> Result<Inspection<Db>, Vec<String>> {
     let Config {
         pool,
@@ -77,6 +80,7 @@ async fn inspect_database<Db: InboxDatabase>(
     let inspecting = async {
         let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
         let mut inspection = Db::inspect(&mut conn.conn, tables, &requisites).await?;
+        clock.note(Db::now(&mut conn.conn).await?);
         conn.done();
         if !settings.behind_pooler && Db::share_sessions(pool).await? {
             inspection

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::job::Job;
 use super::settings::Settings;
-use crate::observe::{Monitor, StepHook};
+use crate::observe::{Clock, Monitor, StepHook};
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
 /// What is processed exactly once.
@@ -36,6 +36,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// A message was parked.
     pub(crate) parked: Notify,
 
+    pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
     pub(crate) hook: StepHook,
 

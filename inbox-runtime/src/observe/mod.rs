@@ -1,10 +1,12 @@
-//! What the stages report to: counts, health, and the hook of tests. Knows nothing of the stages.
+//! What the stages report to: counts, health, the database's clock, and the hook of tests. Knows nothing of the stages.
 
+mod clock;
 mod counts;
 mod health;
 mod monitor;
 mod step;
 
+pub(crate) use clock::Clock;
 pub use counts::Counts;
 pub(crate) use counts::{Counters, Event};
 pub(crate) use health::Watched;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ErrorClass, Expiring, InboxDatabase, PurgeBatch, Purged};
+use inbox_core::{ErrorClass, Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
 use sqlx::pool::PoolConnection;
 
 use crate::connection::{ClosedUnlessDone, limited};
@@ -146,17 +146,11 @@ impl<Db: InboxDatabase> Purge<Db> {
             let (mut examined_in_all, mut removed_in_all, mut batches) = (0, 0, 0_u64);
             let mut from = None;
             loop {
-                let batch = PurgeBatch {
-                    rows,
-                    older_than: self.cx.settings.retention,
-                    limit: self.policy.rows,
-                    from: from.as_ref(),
-                };
                 let Purged::Rows {
                     examined,
                     removed,
                     next,
-                } = self.batch(&batch, tries).await?
+                } = self.batch(rows, from.as_ref(), tries).await?
                 else {
                     tracing::debug!("another process is purging");
                     return Ok(());
@@ -188,13 +182,23 @@ impl<Db: InboxDatabase> Purge<Db> {
         Ok(())
     }
 
-    async fn batch(&self, batch: &PurgeBatch<'_>, tries: u32) -> Result<Purged, Ended> {
+    async fn batch(
+        &self,
+        rows: Expiring,
+        from: Option<&PurgePosition>,
+        tries: u32,
+    ) -> Result<Purged, Ended> {
         let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);
-        let purging = limited(
-            BATCH_LIMIT,
-            "the purge",
-            self.cx.layout.purge(&mut conn.conn, batch),
-        );
+        let purging = limited(BATCH_LIMIT, "the purge", async {
+            self.cx.clock.note(Db::now(&mut conn.conn).await?);
+            let batch = PurgeBatch {
+                rows,
+                cutoff: self.cx.clock.cutoff(),
+                limit: self.policy.rows,
+                from,
+            };
+            self.cx.layout.purge(&mut conn.conn, &batch).await
+        });
         let answer = self
             .cx
             .cut_off

@@ -18,6 +18,7 @@ use super::prefetch::Prefetch;
 use super::routing;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
 use crate::model::{Context, Job, Receipt, Route, Stored};
+use crate::observe::Clock;
 use crate::wait::backoff;
 
 /// The shortest pause after a poll that left room.
@@ -82,8 +83,9 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
     async fn poll_until_stopped(&self) {
         let cx = &self.cx;
         let mut failures = 0_u32;
+        let mut redated = None;
         while !cx.stop.is_cancelled() {
-            let again = match limited(STATEMENT_LIMIT, "the poll", self.poll()).await {
+            let again = match limited(STATEMENT_LIMIT, "the poll", self.poll(&mut redated)).await {
                 Ok(None) => return,
                 Ok(Some(again)) => {
                     failures = 0;
@@ -119,7 +121,9 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
     }
 
     /// Leases and queues what is due, as far as there is room. `None`: the shutdown came first.
-    async fn poll(&self) -> Result<Option<Again>, sqlx::Error> {
+    ///
+    /// The first poll, and the first after each jump of the clock, corrects dates; `redated` counts those jumps.
+    async fn poll(&self, redated: &mut Option<u64>) -> Result<Option<Again>, sqlx::Error> {
         let (cx, statements) = (&self.cx, self.cx.layout.statements());
         self.leases.catch_up().await?;
         let Some(conn) = cx.unless_stopped(cx.pool.acquire()).await else {
@@ -144,9 +148,15 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
         }
         // Asked without room too: the health report wants to know whether the database answers.
         let asking = Db::next_due(&mut conn.conn, statements, terms.consumers);
-        let Some(due) = cx.unless_stopped(asking).await.transpose()? else {
+        let Some((now, due)) = cx.unless_stopped(asking).await.transpose()? else {
             return Ok(None);
         };
+        cx.clock.note(now);
+        let jumps = Some(cx.clock.jumps());
+        if *redated != jumps {
+            Db::redate(&mut conn.conn, statements, Clock::TOLERANCE).await?;
+            *redated = jumps;
+        }
         conn.done();
         if is_full {
             return Ok(Some(Again::WhenThereIsRoom));

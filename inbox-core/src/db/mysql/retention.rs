@@ -4,11 +4,12 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
 use crate::db::claim::KEY_COLUMNS;
-use crate::db::dialect::{Dialect as _, TableNames, list};
+use crate::db::dialect::{TableNames, list};
 use crate::db::driver::{Answers, Query, one_row, run};
 use crate::db::retention::{
     LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, STATEMENT_LIMIT, is_needed,
 };
+use crate::db::time::microseconds;
 
 /// How many keys one DELETE names.
 const AT_ONCE: usize = 1_000;
@@ -56,9 +57,10 @@ async fn delete_expired(
     batch: &PurgeBatch<'_>,
 ) -> sqlx::Result<Purged> {
     let (table, time) = batch.rows.table_and_time(tables);
-    // Read once, so that all statements mean the same rows.
-    let cutoff = Query::<MySql>::new(format!("SELECT CAST({} AS CHAR)", MySql::now_plus("-$1")));
-    let cutoff = cutoff.integer(batch.older_than.as_micros());
+    let cutoff = Query::<MySql>::new(
+        "SELECT CAST(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $1 MICROSECOND AS CHAR)",
+    );
+    let cutoff = cutoff.integer(microseconds(batch.cutoff));
     let cutoff = cutoff.one(conn).await?.text(0)?;
     let rows = Query::<MySql>::new(format!(
         "SELECT {KEY_COLUMNS}, CAST({time} AS CHAR), {} FROM {table} AS old \

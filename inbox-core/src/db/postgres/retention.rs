@@ -4,11 +4,11 @@ use sha2::{Digest as _, Sha256};
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 
 use super::dialect::{Statements, milliseconds};
-use crate::db::dialect::Dialect as _;
 use crate::db::driver::{Query, one_row};
 use crate::db::retention::{
     LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, STATEMENT_LIMIT, is_needed,
 };
+use crate::db::time::microseconds;
 
 impl Retention for Postgres {
     async fn purge(
@@ -39,10 +39,10 @@ impl Retention for Postgres {
                  count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
              FROM examined",
             is_needed = is_needed(&statements.tables),
-            cutoff = Self::now_plus("-$2"),
+            cutoff = "to_timestamp($2 / 1e6)",
         ))
         .text(batch.from.map_or("-infinity", |from| &from.at))
-        .integer(batch.older_than.as_micros())
+        .integer(microseconds(batch.cutoff))
         .integer(batch.from.map_or(0, |from| from.kept))
         .integer(batch.limit)
         .uncached()

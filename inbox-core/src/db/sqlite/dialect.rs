@@ -1,4 +1,7 @@
 //! SQLite's spelling; times are ISO 8601 texts with milliseconds.
+//!
+//! People write times in other forms, which sort differently. So the order of the texts only finds candidates in an
+//! index, and what SQLite reads in a text decides.
 
 use std::time::Duration;
 
@@ -31,11 +34,18 @@ impl Dialect for Sqlite {
         )
     }
 
+    fn has_come(column: &str, moment: &str) -> String {
+        // What is no time is not waited for.
+        format!(
+            "{column} <= {moment} AND (julianday({column}, 'auto') > julianday({moment})) IS NOT TRUE"
+        )
+    }
+
     fn epoch_microseconds(time: &str) -> String {
         // Exact, unlike julianday().
         format!(
-            "CAST(strftime('%s', {time}) AS INTEGER) * 1000000 \
-             + CAST(substr(strftime('%f', {time}), 4) AS INTEGER) * 1000"
+            "CAST(strftime('%s', {time}, 'auto') AS INTEGER) * 1000000 \
+             + CAST(substr(strftime('%f', {time}, 'auto'), 4) AS INTEGER) * 1000"
         )
     }
 }

@@ -5,11 +5,12 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
 use crate::db::claim::KEY_COLUMNS;
-use crate::db::dialect::{Dialect as _, TableNames};
+use crate::db::dialect::TableNames;
 use crate::db::driver::Query;
 use crate::db::retention::{
     Expiring, LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, is_needed,
 };
+use crate::db::time::microseconds;
 
 impl Retention for Sqlite {
     async fn purge(
@@ -19,9 +20,9 @@ impl Retention for Sqlite {
     ) -> sqlx::Result<Purged> {
         let busy_timeout = replace_busy_timeout(conn, LOCK_WAIT).await?;
         let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
-        // Read once, so that both statements mean the same rows.
-        let cutoff = Query::<Self>::new(format!("SELECT {}", Self::now_plus("-$1")));
-        let cutoff = cutoff.integer(batch.older_than.as_micros());
+        let cutoff =
+            Query::<Self>::new("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', $1 / 1e6, 'unixepoch')");
+        let cutoff = cutoff.integer(microseconds(batch.cutoff));
         let cutoff = cutoff.one(&mut tx).await?.text(0)?;
         let [examine, delete] = examine_and_delete(&statements.tables, batch.rows).map(|text| {
             Query::<Self>::new(text)
@@ -45,8 +46,10 @@ impl Retention for Sqlite {
 
 fn examine_and_delete(tables: &TableNames, rows: Expiring) -> [String; 2] {
     let (table, time) = rows.table_and_time(tables);
+    // A time written by hand may sort before the cutoff and mean a later one, or none at all.
+    let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
     let examined = format!(
-        "SELECT {KEY_COLUMNS}, {time} AS at, {} AS is_needed FROM {table} AS old \
+        "SELECT {KEY_COLUMNS}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
          WHERE {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
         is_needed(tables)
     );

@@ -1,0 +1,19 @@
+//! Converts between the times of a database, as microseconds since 1970, and those of Rust.
+
+use std::time::{Duration, SystemTime};
+
+/// A time before 1970 becomes zero.
+pub(super) fn microseconds(moment: SystemTime) -> u128 {
+    let since = moment.duration_since(SystemTime::UNIX_EPOCH);
+    since.unwrap_or_default().as_micros()
+}
+
+pub(super) fn moment(microseconds: i64) -> SystemTime {
+    let distance = Duration::from_micros(microseconds.unsigned_abs());
+    let moment = if microseconds < 0 {
+        SystemTime::UNIX_EPOCH.checked_sub(distance)
+    } else {
+        SystemTime::UNIX_EPOCH.checked_add(distance)
+    };
+    moment.unwrap_or(SystemTime::UNIX_EPOCH)
+}
