@@ -7,7 +7,7 @@ use proc_macro2::TokenStream;
 
 pub(crate) fn expand(args: TokenStream, item: TokenStream, root: Root) -> TokenStream {
     let mut diag = Diagnostics::default();
-    let generated = generate(args, item.clone(), root, &mut diag);
+    let generated = generate(args, &item, root, &mut diag);
     // The user's tokens go first and untouched: rust-analyzer maps a span to its first occurrence.
     let mut expansion = item;
     expansion.extend(diag.into_tokens());
@@ -17,16 +17,22 @@ pub(crate) fn expand(args: TokenStream, item: TokenStream, root: Root) -> TokenS
 
 pub(crate) fn generate(
     args: TokenStream,
-    item: TokenStream,
+    item: &TokenStream,
     root: Root,
     diag: &mut Diagnostics,
 ) -> TokenStream {
-    let Some(function) = HandlerFn::parse(item, diag) else {
+    let Some(function) = HandlerFn::parse(item.clone(), diag) else {
         return TokenStream::new();
     };
     let mut args = Args::parse(args, diag);
     let root = args.root.take().unwrap_or(root);
-    match check::handler(&function, args, diag) {
+    let handler = check::handler(&function, args, diag);
+    if let Some(finding) = check::shadowing(&function, item) {
+        diag.push(finding);
+        // A companion would add an error for each use of what it hides.
+        return TokenStream::new();
+    }
+    match handler {
         Some(handler) => expand::handler(&handler, &root),
         None => expand::rejected(&function, &root),
     }

@@ -161,6 +161,11 @@ pub(crate) fn self_in(ty: &Type) -> Option<TokenTree> {
 
 /// Whether `word` (`Self` or `_`) occurs in the type of a parameter or in the return type.
 pub(crate) fn mentions(signature: &Signature, word: &str) -> bool {
+    all(signature).any(|ty| search(ty, word).is_some())
+}
+
+/// The types of the parameters and the return type.
+pub(crate) fn all(signature: &Signature) -> impl Iterator<Item = &Type> {
     let output = match &signature.output {
         ReturnType::Type(_, ty) => Some(ty),
         ReturnType::Default => None,
@@ -169,7 +174,7 @@ pub(crate) fn mentions(signature: &Signature, word: &str) -> bool {
         .into_iter()
         .map(|parameter| &parameter.ty)
         .chain(output)
-        .any(|ty| search(ty, word).is_some())
+        .map(|ty| &**ty)
 }
 
 /// Whether a transaction, or what one is taken from, is named anywhere in the type.

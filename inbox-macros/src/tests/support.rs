@@ -56,7 +56,7 @@ pub(super) const ATTRIBUTE: &str = "<the attribute>";
 pub(super) fn findings(source: &str) -> Vec<(String, String, String)> {
     let (args, item) = split(source);
     let mut diag = Diagnostics::default();
-    stages::generate(args, item, Root::Crate("inbox_core"), &mut diag);
+    stages::generate(args, &item, Root::Crate("inbox_core"), &mut diag);
     let finding = |(message, tokens): (String, proc_macro2::TokenStream)| {
         let (headline, help) = message.split_once("\nhelp: ").unwrap_or((&message, ""));
         let tokens: Vec<_> = tokens.into_iter().collect();

@@ -36,11 +36,19 @@ mod handlers {
     pub(super) async fn handler(_: String, _: &mut Tx) -> Result {
         Fine(())
     }
+
+    #[inbox_handler(consumer = "billing")]
+    pub(super) async fn serde(_: ::serde::de::IgnoredAny, _: &mut Tx) -> Result {
+        Fine(())
+    }
 }
 
 #[tokio::test]
 async fn the_expansion_means_its_own_names() {
     deliver(handlers::charge::handler(), ORDER, &StateMap::new())
+        .await
+        .expect("success");
+    deliver(handlers::serde::handler(), ORDER, &StateMap::new())
         .await
         .expect("success");
     deliver(handlers::handler::handler(), ORDER, &StateMap::new())

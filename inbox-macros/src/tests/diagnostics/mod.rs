@@ -8,5 +8,6 @@ mod option_list;
 mod order;
 mod parameters;
 mod retry;
+mod shadow;
 mod signature;
 mod values;
