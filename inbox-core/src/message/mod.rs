@@ -5,6 +5,7 @@ mod document;
 mod envelope;
 mod id;
 mod identify;
+mod no_identity;
 mod payload_hash;
 mod place;
 mod pointer;

@@ -1,5 +1,7 @@
 //! The places in a message that can hold its id or its ordering key.
 
+use super::no_identity;
+
 /// Where the id of a message comes from. It must be set by the producer and be the same each time the
 /// message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,42 +48,7 @@ pub enum IdSource {
 /// anew for each delivery, attempt or copy.
 #[must_use]
 pub fn broker_side_identifier(name: &str) -> Option<&'static str> {
-    const PER_DELIVERY: &str =
-        "the broker sets it anew on every delivery, so no duplicate would be found";
-    const PER_COPY: &str =
-        "it names one stored copy, and the same message sent again gets another one";
-    const PER_ATTEMPT: &str = "it is made anew for each request or attempt";
-    const NOT_UNIQUE: &str = "it is not unique to a message";
-    let plain: String = name
-        .chars()
-        .filter(char::is_ascii_alphanumeric)
-        .map(|c| c.to_ascii_lowercase())
-        .collect();
-    match plain.as_str() {
-        "deliverytag"
-        | "redelivered"
-        | "consumertag"
-        | "xdeliverycount"
-        | "deliverycount"
-        | "xdeath"
-        | "xacquiredcount"
-        | "receipthandle"
-        | "approximatereceivecount"
-        | "numdelivered"
-        | "deliveryattempt"
-        | "deliverynumber"
-        | "natsnumdelivered" => Some(PER_DELIVERY),
-        "offset" | "partition" | "sequence" | "xstreamoffset" | "streamsequence"
-        | "natssequence" | "natslastsequence" | "sqsmessageid" | "entryid" => Some(PER_COPY),
-        "traceparent" | "tracestate" | "xrequestid" | "requestid" | "xamzntraceid"
-        | "signature" | "webhooksignature" | "stripesignature" => Some(PER_ATTEMPT),
-        "timestamp" | "receivedat" | "webhooktimestamp" | "md5ofbody" | "exchange"
-        | "routingkey" | "correlationid" => Some(NOT_UNIQUE),
-        name if name.starts_with("xfirstdeath") || name.starts_with("xlastdeath") => {
-            Some(PER_DELIVERY)
-        }
-        _ => None,
-    }
+    no_identity::why(name)
 }
 
 #[cfg(test)]
@@ -98,6 +65,8 @@ mod tests {
             "offset",
             "X-Request-Id",
             "traceparent",
+            "X-B3-TraceId",
+            "x-retry-count",
         ] {
             assert!(broker_side_identifier(name).is_some(), "{name}");
         }

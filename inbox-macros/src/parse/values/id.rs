@@ -1,10 +1,10 @@
 //! What identifies a message.
 
-use super::literal;
 use super::place::{self, Examples, Place};
+use super::{literal, no_identity};
 use crate::diag::Finding;
 use crate::parse::options::AttrOption;
-use crate::parse::suggest::{self, bare, snake_case};
+use crate::parse::suggest::{self, snake_case};
 use syn::{Expr, LitStr};
 
 pub(crate) enum IdFrom {
@@ -14,105 +14,6 @@ pub(crate) enum IdFrom {
 }
 
 const FORMS: &str = r#"the id sources are `"message_id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
-
-/// Why a value that brokers or transports attach does not identify a message, and the names it goes by, without case
-/// and separators.
-const NO_IDENTITY: [(&str, &[&str]); 6] = [
-    (
-        "the broker assigns a new one on every delivery, so no duplicate would be found",
-        &[
-            "deliverytag",
-            "deliveryid",
-            "consumertag",
-            "receipthandle",
-            "acktoken",
-            "ackid",
-            "locktoken",
-        ],
-    ),
-    (
-        "it is made anew for each request or attempt",
-        &[
-            "requestid",
-            "xrequestid",
-            "xamznrequestid",
-            "xamzntraceid",
-            "traceparent",
-            "tracestate",
-            "traceid",
-            "spanid",
-            "xb3traceid",
-            "xb3spanid",
-            "signature",
-            "webhooksignature",
-            "stripesignature",
-        ],
-    ),
-    (
-        "it counts deliveries, so it differs between two copies of a message",
-        &[
-            "deliverycount",
-            "xdeliverycount",
-            "deliveryattempt",
-            "deliverynumber",
-            "receivecount",
-            "approximatereceivecount",
-            "attempt",
-            "attempts",
-            "retrycount",
-            "xretrycount",
-            "numdelivered",
-            "natsnumdelivered",
-            "timesdelivered",
-            "xdeath",
-            "xacquiredcount",
-        ],
-    ),
-    (
-        "it names a place in a log, and the same message published again gets another one",
-        &[
-            "offset",
-            "xstreamoffset",
-            "partition",
-            "sequence",
-            "sequencenumber",
-            "streamsequence",
-            "natssequence",
-            "natslastsequence",
-            "consumersequence",
-            "entryid",
-            "sqsmessageid",
-        ],
-    ),
-    (
-        "it changes between deliveries",
-        &[
-            "redelivered",
-            "receivedat",
-            "approximatefirstreceivetimestamp",
-            "xfirstdeathqueue",
-            "xfirstdeathreason",
-            "xfirstdeathexchange",
-            "xlastdeathqueue",
-            "xlastdeathreason",
-            "xlastdeathexchange",
-        ],
-    ),
-    (
-        "it is not unique",
-        &[
-            "timestamp",
-            "senttimestamp",
-            "webhooktimestamp",
-            "date",
-            "correlationid",
-            "xcorrelationid",
-            "md5ofbody",
-            "routingkey",
-            "exchange",
-        ],
-    ),
-];
 
 impl IdFrom {
     pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
@@ -174,13 +75,9 @@ fn nearest(word: &str) -> Option<&'static str> {
 
 /// Refuses what the broker or the transport attaches.
 fn identifies(text: &LitStr, name: &str) -> Result<(), Finding> {
-    let plain = bare(name);
-    match NO_IDENTITY
-        .iter()
-        .find(|(_, names)| names.contains(&plain.as_str()))
-    {
+    match no_identity::why(name) {
         None => Ok(()),
-        Some((why, _)) => Err(Finding::new(
+        Some(why) => Err(Finding::new(
             text,
             format!("`{}` cannot identify a message: {why}", name.escape_debug()),
         )

@@ -7,6 +7,7 @@ pub(super) mod id;
 pub(super) mod isolation;
 pub(super) mod literal;
 pub(super) mod names;
+mod no_identity;
 pub(super) mod number;
 pub(super) mod order;
 pub(super) mod place;

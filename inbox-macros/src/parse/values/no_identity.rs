@@ -1,0 +1,1 @@
+../../../../inbox-core/src/message/no_identity.rs
