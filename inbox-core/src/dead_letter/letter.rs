@@ -27,7 +27,7 @@ pub struct DeadLetter<'a> {
     pub consumer: Option<&'a str>,
     /// The handler's name, for people.
     pub handler: Option<&'a str>,
-    /// The id, valid or not.
+    /// The id; with the reason [`InvalidId`](DeadLetterReason::InvalidId), what was found in its place.
     pub id: Option<&'a str>,
     /// The message, whose payload and headers are kept as they are.
     pub envelope: &'a Envelope,
@@ -61,22 +61,23 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The key under which a second copy of the same entry reopens it instead of adding one: source, consumer,
-    /// payload, and the id. A message without the id that its consumer needs may still have one in the broker's
-    /// property, which tells it from others; with neither, the payload alone does.
+    /// payload, and the id.
+    ///
+    /// Without a usable id nothing tells a copy from another message that looks the same, so every call makes a new
+    /// key: an entry too many is better than a message lost.
     #[must_use]
     pub fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
         let payload = PayloadHash::of(&self.envelope.payload);
-        let (kind, id): (&[u8], &str) = match (self.id, self.envelope.id.as_deref()) {
-            (Some(id), _) => (b"id", id),
-            (None, Some(property)) => (b"property", property),
-            (None, None) => (b"", ""),
+        let (kind, id): (&[u8], &[u8]) = match self.id {
+            Some(id) if self.reason != DeadLetterReason::InvalidId => (b"id", id.as_bytes()),
+            _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
         let parts: [&[u8]; 5] = [
             self.source.as_bytes(),
             self.consumer.unwrap_or_default().as_bytes(),
             kind,
-            id.as_bytes(),
+            id,
             payload.as_bytes(),
         ];
         for part in parts {
@@ -115,25 +116,17 @@ mod tests {
     fn the_entry_key_tells_entries_apart() {
         let envelope = Envelope::new("body");
         let text = FailureText::new("x");
-        let base = DeadLetter::new("orders", &envelope, DeadLetterReason::Undecodable, &text);
+        let mut base = DeadLetter::new("orders", &envelope, DeadLetterReason::Undecodable, &text);
+        base.id = Some("m-1");
         let with = |f: &dyn Fn(&mut DeadLetter<'_>)| {
             let mut letter = base.clone();
             f(&mut letter);
             letter.entry_key()
         };
         let other = Envelope::new("other");
-        let named = Envelope::new("body").id("m-1");
         assert_eq!(base.entry_key(), with(&|l| l.attempts = 7));
-        assert_ne!(base.entry_key(), with(&|l| l.id = Some("")));
+        assert_ne!(base.entry_key(), with(&|l| l.id = Some("m-2")));
         assert_ne!(base.entry_key(), with(&|l| l.consumer = Some("billing")));
-        assert_ne!(
-            base.entry_key(),
-            DeadLetter {
-                envelope: &named,
-                ..base.clone()
-            }
-            .entry_key()
-        );
         assert_ne!(
             base.entry_key(),
             DeadLetter {

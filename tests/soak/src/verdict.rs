@@ -83,6 +83,9 @@ impl Verdict {
         match found.amounts.len() + found.reasons.len() {
             0 => return self.lost.push(what),
             1 => {}
+            // Nothing shows that two deliveries without an id are one message.
+            _ if found.amounts.is_empty()
+                && found.reasons.iter().all(|why| why == "invalid_id") => {}
             _ => return self.doubled.push(what),
         }
         let is_as_expected = match (expected, found.reasons.first().map(String::as_str)) {

@@ -1,4 +1,4 @@
-//! Writes dead letters. Writing one twice finds the same entry, so after any error it is simply tried again.
+//! Writes dead letters. Writing one twice loses nothing, so after any error it is simply tried again.
 
 use inbox_core::{
     ClaimKey, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, IdFrom, InboxDatabase,
@@ -152,10 +152,7 @@ async fn no_handler<Db: InboxDatabase>(
         DeadLetterReason::UnknownType,
         text,
     );
-    letter.id = id
-        .as_ref()
-        .map(MessageId::as_str)
-        .or(job.envelope.id.as_deref());
+    letter.id = id.as_ref().map(MessageId::as_str);
     letter.consumer = job.receipt.stored_for();
     let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id) else {
         return store(worker, &letter).await;

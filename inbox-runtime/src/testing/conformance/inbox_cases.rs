@@ -189,7 +189,6 @@ pub(super) async fn odd_ids<R: Rig>() -> Checked {
         &long,
     ];
     let mut messages = orders(odd);
-    // Of different payloads: not every broker carries blank ids, and without one the payload tells them apart.
     let anonymous = |amount: u32| {
         Envelope::new(format!(r#"{{"account":"acc-1","amount":{amount}}}"#))
             .message_type("OrderPlaced")

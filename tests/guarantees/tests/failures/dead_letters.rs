@@ -147,16 +147,12 @@ on_each_database! {
         let entered = Entered::default();
         let inbox = build(&sandbox.pool, &broker, &entered).serve(fail::handler());
         let running = Running::start(inbox.build().await.unwrap());
-        let no_id = || Envelope::new(r#"{"account":"acc-1","amount":1}"#);
         for _ in 0..3 {
             broker.publish("orders", order("m-1"));
-            broker.publish("orders", no_id());
             all_acked(&broker).await;
         }
         running.stop().await;
-        let mut reasons = sandbox.dead_letters().await;
-        reasons.sort();
-        assert_eq!(reasons, ["attempts_exhausted", "invalid_id"]);
+        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(entered.count(), 2, "max_attempts runs, and none for the copies");
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.ledger_total().await, 0);
