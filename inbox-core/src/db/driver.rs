@@ -1,5 +1,6 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
+use std::fmt;
 use std::marker::PhantomData;
 
 use futures_core::stream::BoxStream;
@@ -89,12 +90,20 @@ enum Value<'a> {
 /// A statement and the values of its parameters `$1`, `$2`, ...
 ///
 /// The text is made of checked names and numbers only. The driver keeps it prepared, keyed by that text.
-#[derive(Debug)]
 pub struct Query<'a, Db> {
     text: String,
     values: Vec<Value<'a>>,
     is_cached: bool,
     db: PhantomData<fn() -> Db>,
+}
+
+/// Without the values: payloads are among them.
+impl<Db> fmt::Debug for Query<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query")
+            .field("text", &self.text)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a, Db: Driver> Query<'a, Db> {

@@ -1,5 +1,6 @@
 //! Messages that wait in the database: parked for their next attempt, or to be replayed.
 
+use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -195,7 +196,6 @@ pub struct Lease {
 }
 
 /// A message leased to one worker.
-#[derive(Debug)]
 pub struct LeasedMessage {
     /// Its lease.
     pub lease: Lease,
@@ -211,6 +211,19 @@ pub struct LeasedMessage {
     pub payload: Bytes,
     /// Whether an earlier lease ran out, so that an attempt may have begun before.
     pub is_taken_over: bool,
+}
+
+impl fmt::Debug for LeasedMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeasedMessage")
+            .field("lease", &self.lease)
+            .field("consumer", &self.consumer)
+            .field("message_id", &self.message_id)
+            .field("source", &self.source)
+            .field("envelope", &self.envelope)
+            .field("is_taken_over", &self.is_taken_over)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The parts from which each database makes its statement for [`MessageStore::lease`].

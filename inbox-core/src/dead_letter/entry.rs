@@ -1,5 +1,6 @@
 //! A dead letter as it is read back.
 
+use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -50,8 +51,8 @@ impl DeadLetterEntry {
     }
 }
 
-/// A dead letter as it is kept, with everything of its message.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A dead letter as it is kept, with everything of its message. `Debug` shows the entry alone.
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredDeadLetter {
     /// What is known of it.
@@ -70,5 +71,13 @@ impl StoredDeadLetter {
     /// When something other than this framework has changed the stored headers.
     pub fn envelope(&self) -> Result<Envelope, InvalidDocument> {
         Envelope::from_document(&self.document, self.payload.clone())
+    }
+}
+
+impl fmt::Debug for StoredDeadLetter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredDeadLetter")
+            .field("entry", &self.entry)
+            .finish_non_exhaustive()
     }
 }
