@@ -52,9 +52,9 @@ pub use handler::{
     RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap, StateRequirement,
 };
 pub use message::{
-    CLOUD_EVENTS_JSON, ConsumerName, Envelope, Headers, IdFrom, IdProblem, IdSource,
-    InvalidConsumerName, InvalidDocument, InvalidMessageId, MAX_ID_BYTES, MessageId, OrderBy,
-    PayloadHash, broker_side_identifier,
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom, IdProblem,
+    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, MAX_ID_BYTES, MessageId,
+    OrderBy, PayloadHash, UnreadablePayload, broker_side_identifier,
 };
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};

@@ -91,7 +91,7 @@ pub use inbox_core::{
     Isolation, Learned, Message, MessageId, Messages, MigrationError, Needs, OrderBy, PublishError,
     Publisher, Requirements, RetryDelays, SameDatabase, Savepoint, Settle, SettleError,
     SettleToken, SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx,
-    Verdict,
+    UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

@@ -7,8 +7,9 @@ use super::outcome::DecodeError;
 
 /// A type that a handler can take as its message, decoded from the payload.
 ///
-/// Every type that serde can deserialize without borrowing is one, decoded as JSON. A type with another
-/// encoding implements this trait itself.
+/// Every type that serde can deserialize without borrowing is one, decoded as JSON from the
+/// [body](Incoming::body). A byte order mark is ignored, and an empty body is `null`, so `Option<T>` takes tombstones
+/// and events without data. A type with another encoding implements this trait itself.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the message of an inbox handler",
     label = "not decodable",
@@ -27,6 +28,6 @@ pub trait Message: Sized {
 #[diagnostic::do_not_recommend]
 impl<T: DeserializeOwned> Message for T {
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
-        serde_json::from_slice(&incoming.body()).map_err(DecodeError::new)
+        incoming.envelope().decode().map_err(DecodeError::new)
     }
 }

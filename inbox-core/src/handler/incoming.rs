@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
+use super::outcome::DecodeError;
 use super::state::StateMap;
-use crate::message::{ConsumerName, Envelope, MessageId, structured_data};
+use crate::message::{ConsumerName, Envelope, MessageId};
 
 /// What decoding and extractors see of the message in flight.
 #[derive(Debug, Clone, Copy)]
@@ -73,13 +74,12 @@ impl<'a> Incoming<'a> {
         self.state
     }
 
-    /// The bytes to decode: the payload, or the `data` member of a structured CloudEvent as it stands there.
-    #[must_use]
-    pub fn body(&self) -> Cow<'a, [u8]> {
-        if self.envelope.is_structured_cloud_event() {
-            structured_data(&self.envelope.payload)
-        } else {
-            Cow::Borrowed(&self.envelope.payload)
-        }
+    /// The bytes to decode: see [`Envelope::body`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Envelope::body`], ready to be returned by a decoder.
+    pub fn body(&self) -> Result<Cow<'a, [u8]>, DecodeError> {
+        self.envelope.body().map_err(DecodeError::new)
     }
 }

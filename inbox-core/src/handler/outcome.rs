@@ -4,15 +4,21 @@ use std::error::Error;
 use std::fmt;
 
 use crate::error::{BoxError, HandlerError};
+use crate::message::without_values;
 
 /// A payload that could not be decoded.
 #[derive(Debug)]
 pub struct DecodeError(BoxError);
 
 impl DecodeError {
-    /// Wraps the decoder's error.
+    /// Wraps the decoder's error. Its text is logged, so it should not quote the payload; from a `serde_json::Error`
+    /// the values are removed.
     pub fn new(source: impl Into<BoxError>) -> Self {
-        Self(source.into())
+        let source: BoxError = source.into();
+        match source.downcast_ref() {
+            Some(json) => Self(without_values(json).into()),
+            None => Self(source),
+        }
     }
 }
 
@@ -110,6 +116,12 @@ mod tests {
     #[derive(Debug, thiserror::Error)]
     #[error("wrapped")]
     struct Wrapper(#[source] HandlerError);
+
+    #[test]
+    fn a_decoder_of_ones_own_quotes_no_json_either() {
+        let error = DecodeError::new(serde_json::from_str::<u8>("4111").unwrap_err());
+        assert!(!format!("{error} {error:?}").contains("4111"), "{error}");
+    }
 
     #[test]
     fn a_rejection_is_found_through_wrappers() {

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::envelope::{Envelope, Headers};
+use super::envelope::{Envelope, UnreadablePayload};
+use super::headers::Headers;
+use super::json::without_values;
 
 impl Envelope {
     /// Everything but the payload as a JSON document of ASCII text, whatever bytes the headers hold.
@@ -37,7 +39,16 @@ impl Envelope {
         document: &str,
         payload: impl Into<Bytes>,
     ) -> Result<Self, InvalidDocument> {
-        let read: Document = serde_json::from_str(document).map_err(InvalidDocument)?;
+        let read: Document = serde_json::from_str(document)
+            .map_err(|error| InvalidDocument(without_values(&error)))?;
+        let mut headers = Headers::new();
+        for (name, value) in read.headers {
+            match value {
+                HeaderValue::Text(text) => headers.push(name, text),
+                HeaderValue::Bytes { bytes } => headers.push(name, bytes),
+                HeaderValue::Null => headers.push_null(name),
+            }
+        }
         let published_at = read
             .published_at
             .and_then(|at| SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(at)));
@@ -48,11 +59,7 @@ impl Envelope {
             correlation_id: read.correlation_id,
             key: read.key,
             published_at,
-            headers: read
-                .headers
-                .into_iter()
-                .map(|(name, value)| (name, value.into_bytes()))
-                .collect(),
+            headers,
             payload: payload.into(),
         })
     }
@@ -61,7 +68,7 @@ impl Envelope {
 /// A text that is stored where the properties and headers of a message should be, and is something else.
 #[derive(Debug, thiserror::Error)]
 #[error("the stored headers are not a document of this framework")]
-pub struct InvalidDocument(#[source] serde_json::Error);
+pub struct InvalidDocument(#[source] UnreadablePayload);
 
 #[derive(Deserialize)]
 struct Document {
@@ -81,25 +88,19 @@ struct Document {
 enum HeaderValue {
     Text(String),
     Bytes { bytes: Vec<u8> },
+    Null,
 }
 
-impl HeaderValue {
-    fn into_bytes(self) -> Bytes {
-        match self {
-            Self::Text(text) => text.into(),
-            Self::Bytes { bytes } => bytes.into(),
-        }
-    }
-}
-
-/// `[[name, text], [name, {"bytes": [..]}], ..]`: a list, because names repeat; bytes where a value is no text.
+/// `[[name, text], [name, {"bytes": [..]}], [name, null]]`: a list, because names repeat.
 fn headers_as_json(headers: &Headers) -> serde_json::Value {
     headers
-        .iter()
-        .map(|(name, value)| match std::str::from_utf8(value) {
-            Ok(text) => json!([name, text]),
-            Err(_) => json!([name, { "bytes": value }]),
-        })
+        .entries()
+        .map(
+            |(name, value)| match value.map(std::str::from_utf8).transpose() {
+                Ok(text) => json!([name, text]),
+                Err(_) => json!([name, { "bytes": value }]),
+            },
+        )
         .collect()
 }
 

@@ -5,15 +5,16 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-/// The media type of a CloudEvent in structured JSON mode.
-pub const CLOUD_EVENTS_JSON: &str = "application/cloudevents+json";
+use super::headers::Headers;
 
 /// A message as its producer made it: identity, type, headers and the payload's own bytes.
 ///
 /// An adapter fills it from what the broker delivered and changes nothing on the way; every field but the
 /// payload may be missing. As a handler parameter it gives the handler a copy (the payload is shared, not
 /// copied).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+///
+/// `Debug` leaves out the payload, the key and the values of headers, which may be personal data or credentials.
+#[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Envelope {
     /// The id in the broker's own property for it (AMQP `message-id`), not validated yet.
@@ -85,96 +86,29 @@ impl Envelope {
         self.headers.push(name, value);
         self
     }
-
-    /// Whether the payload is a CloudEvent in structured JSON mode
-    /// (CloudEvents 1.0.2, HTTP and AMQP bindings, "structured content mode").
-    #[must_use]
-    pub fn is_structured_cloud_event(&self) -> bool {
-        self.content_type.as_deref().is_some_and(|media| {
-            let essence = media.split(';').next().unwrap_or_default().trim();
-            essence.eq_ignore_ascii_case(CLOUD_EVENTS_JSON)
-        })
-    }
 }
 
-/// Header names and values, in the order of arrival; a name may occur more than once.
-///
-/// Values are bytes, because brokers carry bytes. As a handler parameter it gives the handler a copy.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Headers(Vec<(String, Bytes)>);
-
-impl Headers {
-    /// No headers.
-    #[must_use]
-    pub const fn new() -> Self {
-        Self(Vec::new())
-    }
-
-    /// Adds a header behind the others.
-    pub fn push(&mut self, name: impl Into<String>, value: impl Into<Bytes>) {
-        self.0.push((name.into(), value.into()));
-    }
-
-    /// The first value of `name`, compared exactly.
-    #[must_use]
-    pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.0
-            .iter()
-            .find(|(n, _)| n == name)
-            .map(|(_, value)| &**value)
-    }
-
-    /// The first value of `name` as text; `None` also when it is not UTF-8.
-    #[must_use]
-    pub fn get_str(&self, name: &str) -> Option<&str> {
-        self.get(name)
-            .and_then(|value| std::str::from_utf8(value).ok())
-    }
-
-    /// Every value of `name`.
-    pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> + 'a {
-        self.0
-            .iter()
-            .filter(move |(n, _)| n == name)
-            .map(|(_, value)| &**value)
-    }
-
-    /// All headers.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.0.iter().map(|(name, value)| (name.as_str(), &**value))
-    }
-
-    /// The number of headers.
-    #[must_use]
-    pub const fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether there are none.
-    #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
-
-impl fmt::Debug for Headers {
+impl fmt::Debug for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map()
-            .entries(
-                self.iter()
-                    .map(|(name, value)| (name, value.escape_ascii().to_string())),
-            )
-            .finish()
+        f.debug_struct("Envelope")
+            .field("id", &self.id)
+            .field("message_type", &self.message_type)
+            .field("content_type", &self.content_type)
+            .field("correlation_id", &self.correlation_id)
+            .field("published_at", &self.published_at)
+            .field("headers", &self.headers)
+            .field("payload_bytes", &self.payload.len())
+            .finish_non_exhaustive()
     }
 }
 
-impl<N: Into<String>, V: Into<Bytes>> FromIterator<(N, V)> for Headers {
-    fn from_iter<I: IntoIterator<Item = (N, V)>>(headers: I) -> Self {
-        Self(
-            headers
-                .into_iter()
-                .map(|(name, value)| (name.into(), value.into()))
-                .collect(),
-        )
+/// Why a payload cannot be read. The text quotes nothing of the payload.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UnreadablePayload(String);
+
+impl UnreadablePayload {
+    pub(super) fn new(why: impl Into<String>) -> Self {
+        Self(why.into())
     }
 }

@@ -1,18 +1,15 @@
 //! Reads the id, the type and the ordering key from an envelope.
 
 use std::borrow::Cow;
-use std::fmt;
+use std::fmt::{self, Write as _};
 
-use serde_json::value::RawValue;
+use sha2::{Digest as _, Sha256};
 
-use super::envelope::Envelope;
-use super::id::{InvalidMessageId, MessageId};
+use super::envelope::{Envelope, UnreadablePayload};
+use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
 use super::place::{IdFrom, IdSource, OrderBy};
 use super::pointer::{self, Found};
-
-/// The prefixes under which brokers carry the attributes of a CloudEvent in binary mode: HTTP and Kafka
-/// (`ce-`, `ce_`) and the two spellings of the AMQP binding.
-const CLOUD_EVENTS_PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
+use super::{cloud_event, encoding};
 
 /// Why a message has no usable identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -34,11 +31,11 @@ pub enum IdProblem {
         /// The text found.
         found: String,
     },
-    /// One header has several values that differ.
-    #[error("the header `{name}` has several different values")]
+    /// One place has several values that differ.
+    #[error("{place} has several different values")]
     Ambiguous {
-        /// The header.
-        name: String,
+        /// The place.
+        place: String,
     },
     /// The id is not text, or the payload that should hold it cannot be read.
     #[error("the message id cannot be read from {place}: {problem}")]
@@ -75,7 +72,8 @@ impl Envelope {
         scope: Option<&str>,
     ) -> Result<MessageId, IdProblem> {
         let (place, found) = match from {
-            IdFrom::MessageId => self.look_at(places)?,
+            IdFrom::MessageId => self.look_at(places, scope)?,
+            IdFrom::CloudEvents => self.look_at(&[IdSource::CloudEvents], scope)?,
             IdFrom::Header(name) => {
                 let place = Place::Header(name);
                 (
@@ -84,22 +82,6 @@ impl Envelope {
                 )
             }
             IdFrom::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
-            IdFrom::CloudEvents => {
-                let (Some(source), Some(id)) = (
-                    self.cloud_events_attribute("source")?,
-                    self.cloud_events_attribute("id")?,
-                ) else {
-                    return Err(IdProblem::Missing {
-                        looked_at: "the CloudEvents attributes `source` and `id`".to_owned(),
-                    });
-                };
-                check(Place::CloudEventsId, &id)?;
-                // The length in front keeps (`a:b`, `c`) and (`a`, `b:c`) apart.
-                (
-                    Place::CloudEvents,
-                    Cow::Owned(format!("{}:{source}:{id}", source.len())),
-                )
-            }
         };
         match scope {
             None => check(place, &found),
@@ -126,7 +108,7 @@ impl Envelope {
         match self.message_type.as_deref() {
             Some(name) if !name.is_empty() => Some(Cow::Borrowed(name)),
             _ => self
-                .cloud_events_attribute("type")
+                .attribute("/type")
                 .ok()
                 .flatten()
                 .filter(|name| !name.is_empty()),
@@ -136,16 +118,20 @@ impl Envelope {
     fn look_at<'a>(
         &'a self,
         places: &'a [IdSource],
+        scope: Option<&str>,
     ) -> Result<(Place<'a>, Cow<'a, str>), IdProblem> {
         for source in places {
             let found = match source {
                 IdSource::Property => self.id.as_deref().map(Cow::Borrowed),
-                IdSource::CloudEvents => self.cloud_events_attribute("id")?,
+                IdSource::CloudEvents => self.event_id(scope)?.map(Cow::Owned),
                 IdSource::Header(name) => self.header_text(name)?,
             };
             if let Some(found) = found {
                 return Ok((Place::of(source), found));
             }
+        }
+        if places.contains(&IdSource::CloudEvents) {
+            cloud_event::is_structured(self).map_err(|why| Place::CloudEvents.unreadable(why))?;
         }
         let looked_at: Vec<_> = places
             .iter()
@@ -157,68 +143,51 @@ impl Envelope {
     }
 
     fn header_text(&self, name: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
-        let mut values = self
-            .headers
-            .iter()
-            .filter(|(n, _)| *n == name)
-            .map(|(_, value)| value);
-        let Some(first) = values.next() else {
-            return Ok(None);
-        };
-        if values.any(|other| other != first) {
-            return Err(IdProblem::Ambiguous {
-                name: name.to_owned(),
-            });
-        }
-        match std::str::from_utf8(first) {
-            Ok(text) => Ok(Some(Cow::Borrowed(text))),
-            Err(_) => Err(IdProblem::Unreadable {
-                place: Place::Header(name).to_string(),
-                problem: "it is not UTF-8".to_owned(),
-            }),
-        }
+        Place::Header(name).only_text(self.headers.get_all(name).map(Cow::Borrowed))
     }
 
     fn payload_text(&self, pointer: &str) -> Result<Cow<'_, str>, IdProblem> {
         let place = Place::Payload(pointer);
-        let unreadable = |problem| IdProblem::Unreadable {
-            place: place.to_string(),
-            problem,
-        };
-        let found =
-            pointer::find(&self.payload, pointer).map_err(|error| unreadable(error.to_string()))?;
-        let kind = match found {
-            None | Some(Found::Null) => return Err(place.missing()),
-            Some(Found::Text(text)) => return Ok(Cow::Owned(text)),
-            Some(Found::Boolean) => "a boolean",
-            Some(Found::Fraction) => "a number with a fraction",
-            Some(Found::Array) => "an array",
-            Some(Found::Object) => "an object",
-        };
-        Err(unreadable(format!(
-            "{kind} is no id; use a string or an integer"
-        )))
+        place
+            .json_text(self.find(pointer))?
+            .ok_or_else(|| place.missing())
     }
 
-    /// An attribute of the CloudEvent that this message is, in binary or structured mode.
-    fn cloud_events_attribute(&self, name: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
-        for prefix in CLOUD_EVENTS_PREFIXES {
-            if let Some(text) = self.header_text(&format!("{prefix}{name}"))? {
-                return Ok(Some(text));
+    /// `source` and `id` as one text that fits behind the scope. Claims are stored under it, so its form must not change.
+    fn event_id(&self, scope: Option<&str>) -> Result<Option<String>, IdProblem> {
+        let Some(id) = self.attribute("/id")? else {
+            return Ok(None);
+        };
+        let Some(source) = self.attribute("/source")? else {
+            return Ok(None);
+        };
+        for (name, part) in [("id", &id), ("source", &source)] {
+            if part.trim().is_empty() {
+                return Err(Place::Attribute(name).unreadable("it is empty or blank"));
             }
         }
-        if !self.is_structured_cloud_event() {
-            return Ok(None);
+        // The length in front keeps (`a:b`, `c`) and (`a`, `b:c`) apart.
+        let mut joined = format!("{}:{source}:{id}", source.len());
+        // The standard sets no limit, and the sources of cloud services are long.
+        if scope.map_or(0, |scope| scope.len() + 1) + joined.len() > MAX_ID_BYTES {
+            let digest = Sha256::digest(&joined);
+            joined = "sha256:".to_owned();
+            for byte in digest {
+                let _ = write!(joined, "{byte:02x}");
+            }
         }
-        let document: serde_json::Value =
-            serde_json::from_slice(&self.payload).map_err(|error| IdProblem::Unreadable {
-                place: "the structured CloudEvent".to_owned(),
-                problem: error.to_string(),
-            })?;
-        Ok(document
-            .get(name)
-            .and_then(|value| value.as_str())
-            .map(|text| Cow::Owned(text.to_owned())))
+        Ok(Some(joined))
+    }
+
+    /// An attribute of the CloudEvent that this message is, by its pointer. The content type alone decides the mode.
+    fn attribute(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
+        let name = pointer.strip_prefix('/').unwrap_or(pointer);
+        let place = Place::Attribute(name);
+        if self.is_structured_cloud_event() {
+            place.json_text(encoding::plain(self).and_then(|event| pointer::find(&event, pointer)))
+        } else {
+            place.only_text(cloud_event::attribute(&self.headers, name))
+        }
     }
 }
 
@@ -226,8 +195,8 @@ impl Envelope {
 #[derive(Debug, Clone, Copy)]
 enum Place<'a> {
     Property,
-    CloudEventsId,
     CloudEvents,
+    Attribute(&'a str),
     Header(&'a str),
     Payload(&'a str),
 }
@@ -236,8 +205,56 @@ impl<'a> Place<'a> {
     fn of(source: &'a IdSource) -> Self {
         match source {
             IdSource::Property => Self::Property,
-            IdSource::CloudEvents => Self::CloudEventsId,
+            IdSource::CloudEvents => Self::CloudEvents,
             IdSource::Header(name) => Self::Header(name),
+        }
+    }
+
+    /// The text on which all of these values agree.
+    fn only_text<'v>(
+        self,
+        mut values: impl Iterator<Item = Cow<'v, [u8]>>,
+    ) -> Result<Option<Cow<'v, str>>, IdProblem> {
+        let Some(first) = values.next() else {
+            return Ok(None);
+        };
+        if values.any(|other| other != first) {
+            return Err(self.ambiguous());
+        }
+        let text = match first {
+            Cow::Borrowed(bytes) => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
+            Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
+        };
+        text.map(Some)
+            .ok_or_else(|| self.unreadable("it is not UTF-8"))
+    }
+
+    fn json_text(
+        self,
+        found: Result<Option<Found>, UnreadablePayload>,
+    ) -> Result<Option<Cow<'static, str>>, IdProblem> {
+        let kind = match found.map_err(|why| self.unreadable(why))? {
+            None | Some(Found::Null) => return Ok(None),
+            Some(Found::Text(text)) => return Ok(Some(Cow::Owned(text))),
+            Some(Found::Several) => return Err(self.ambiguous()),
+            Some(Found::Boolean) => "a boolean",
+            Some(Found::Fraction) => "a number with a fraction or an exponent",
+            Some(Found::Array) => "an array",
+            Some(Found::Object) => "an object",
+        };
+        Err(self.unreadable(format_args!("{kind} is no id; use a string or an integer")))
+    }
+
+    fn ambiguous(self) -> IdProblem {
+        IdProblem::Ambiguous {
+            place: self.to_string(),
+        }
+    }
+
+    fn unreadable(self, problem: impl fmt::Display) -> IdProblem {
+        IdProblem::Unreadable {
+            place: self.to_string(),
+            problem: problem.to_string(),
         }
     }
 
@@ -252,8 +269,10 @@ impl fmt::Display for Place<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Property => f.write_str("the message id property"),
-            Self::CloudEventsId => f.write_str("the CloudEvents attribute `id`"),
-            Self::CloudEvents => f.write_str("the CloudEvents attributes"),
+            Self::CloudEvents => {
+                f.write_str("the CloudEvents attributes `source` and `id` together")
+            }
+            Self::Attribute(name) => write!(f, "the CloudEvents attribute `{name}`"),
             Self::Header(name) => write!(f, "the header `{name}`"),
             Self::Payload(pointer) => write!(f, "`{pointer}` in the payload"),
         }
@@ -266,137 +285,4 @@ fn check(place: Place<'_>, text: &str) -> Result<MessageId, IdProblem> {
         problem,
         found: text.to_owned(),
     })
-}
-
-/// The `data` member of a structured CloudEvent as it stands in the payload, or the whole payload where there
-/// is none (decoding then fails with the decoder's own words).
-pub(crate) fn structured_data(payload: &[u8]) -> Cow<'_, [u8]> {
-    #[derive(serde::Deserialize)]
-    struct Structured<'a> {
-        #[serde(borrow)]
-        data: Option<&'a RawValue>,
-    }
-    match serde_json::from_slice::<Structured<'_>>(payload) {
-        Ok(Structured { data: Some(data) }) => Cow::Borrowed(data.get().as_bytes()),
-        _ => Cow::Borrowed(payload),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::id::MAX_ID_BYTES;
-    use super::*;
-
-    const ALL: [IdSource; 2] = [IdSource::Property, IdSource::CloudEvents];
-
-    #[test]
-    fn the_property_comes_before_cloud_events() {
-        let envelope = Envelope::new("{}").header("ce-id", "ce-1");
-        assert_eq!(
-            envelope
-                .identify(IdFrom::MessageId, &ALL, None)
-                .unwrap()
-                .as_str(),
-            "ce-1"
-        );
-        let envelope = envelope.id("m-1");
-        assert_eq!(
-            envelope
-                .identify(IdFrom::MessageId, &ALL, None)
-                .unwrap()
-                .as_str(),
-            "m-1"
-        );
-    }
-
-    #[test]
-    fn an_empty_id_is_an_error_and_not_a_reason_to_look_further() {
-        let envelope = Envelope::new("{}").id("").header("ce-id", "ce-1");
-        let problem = envelope
-            .identify(IdFrom::MessageId, &ALL, None)
-            .unwrap_err();
-        assert!(problem.to_string().contains("empty"), "{problem}");
-    }
-
-    #[test]
-    fn differing_values_of_one_header_are_ambiguous() {
-        let envelope = Envelope::new("").header("x-id", "1").header("x-id", "2");
-        assert!(matches!(
-            envelope.identify(IdFrom::Header("x-id"), &ALL, None),
-            Err(IdProblem::Ambiguous { .. })
-        ));
-        let envelope = Envelope::new("").header("x-id", "1").header("x-id", "1");
-        assert_eq!(
-            envelope
-                .identify(IdFrom::Header("x-id"), &ALL, None)
-                .unwrap()
-                .as_str(),
-            "1"
-        );
-    }
-
-    #[test]
-    fn payload_pointers_take_strings_and_integers() {
-        let envelope = Envelope::new(r#"{"order":{"id":"o-1","n":7,"f":1.5,"none":null}}"#);
-        let id = |pointer| envelope.identify(IdFrom::Payload(pointer), &[], None);
-        assert_eq!(id("/order/id").unwrap().as_str(), "o-1");
-        assert_eq!(id("/order/n").unwrap().as_str(), "7");
-        assert!(matches!(id("/order/f"), Err(IdProblem::Unreadable { .. })));
-        assert!(matches!(id("/order/none"), Err(IdProblem::Missing { .. })));
-        assert!(matches!(id("/nowhere"), Err(IdProblem::Missing { .. })));
-    }
-
-    #[test]
-    fn cloud_events_keys_never_run_together() {
-        let key = |source: &'static str, id: &'static str| {
-            Envelope::new("")
-                .header("ce-source", source)
-                .header("ce-id", id)
-                .identify(IdFrom::CloudEvents, &[], None)
-                .unwrap()
-        };
-        assert_ne!(key("a:b", "c"), key("a", "b:c"));
-    }
-
-    #[test]
-    fn structured_cloud_events_give_id_type_and_data() {
-        let envelope = Envelope::new(
-            r#"{"specversion":"1.0","id":"e-1","source":"/shop","type":"T","data":{"a": 1}}"#,
-        )
-        .content_type("application/cloudevents+json; charset=utf-8");
-        assert_eq!(
-            envelope
-                .identify(IdFrom::MessageId, &ALL, None)
-                .unwrap()
-                .as_str(),
-            "e-1"
-        );
-        assert_eq!(envelope.type_name().as_deref(), Some("T"));
-        assert_eq!(&*structured_data(&envelope.payload), br#"{"a": 1}"#);
-    }
-
-    #[test]
-    fn the_scope_is_part_of_the_id_and_of_its_length() {
-        let envelope = Envelope::new("").id("m-1");
-        assert_eq!(
-            envelope
-                .identify(IdFrom::MessageId, &ALL, Some("eu"))
-                .unwrap()
-                .as_str(),
-            "eu/m-1"
-        );
-        let envelope = Envelope::new("").id("a".repeat(MAX_ID_BYTES));
-        assert!(
-            envelope
-                .identify(IdFrom::MessageId, &ALL, Some("eu"))
-                .is_err()
-        );
-        // An empty id does not become usable through its scope.
-        assert!(
-            Envelope::new("")
-                .id("")
-                .identify(IdFrom::MessageId, &ALL, Some("eu"))
-                .is_err()
-        );
-    }
 }

@@ -1,20 +1,30 @@
 //! What a message is and how it is identified, independent of brokers, databases and handlers.
 
+mod body;
+mod cloud_event;
 mod consumer;
 mod document;
+mod encoding;
 mod envelope;
+mod headers;
 mod id;
 mod identify;
+mod json;
 mod no_identity;
 mod payload_hash;
 mod place;
 mod pointer;
+#[cfg(test)]
+mod tests;
 
+pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use document::InvalidDocument;
-pub use envelope::{CLOUD_EVENTS_JSON, Envelope, Headers};
+pub use encoding::CONTENT_ENCODING;
+pub use envelope::{Envelope, UnreadablePayload};
+pub use headers::Headers;
 pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
 pub use identify::IdProblem;
-pub(crate) use identify::structured_data;
+pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
 pub use place::{IdFrom, IdSource, OrderBy, broker_side_identifier};

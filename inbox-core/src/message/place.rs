@@ -12,9 +12,10 @@ pub enum IdFrom {
     MessageId,
     /// The value of a header.
     Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     Payload(&'static str),
-    /// `source` and `id` of a CloudEvent, which are unique together (CloudEvents 1.0.2, section `id`).
+    /// `source` and `id` of a CloudEvent, which are unique together (CloudEvents 1.0.2, section `id`),
+    /// and nothing else. See [`IdSource::CloudEvents`].
     CloudEvents,
 }
 
@@ -28,7 +29,7 @@ pub enum OrderBy {
     Key,
     /// The value of a header.
     Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the payload.
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     Payload(&'static str),
 }
 
@@ -38,7 +39,10 @@ pub enum OrderBy {
 pub enum IdSource {
     /// The broker's own property for it, set by the producer (AMQP `message-id`).
     Property,
-    /// The CloudEvents attribute `id`, in binary or structured mode.
+    /// The CloudEvents attributes `source` and `id`, in binary or structured mode; one without the other is no id.
+    ///
+    /// They are joined as `8:/shop-eu:1`, with the bytes of `source` counted in front. Where that is too long for a
+    /// [`MessageId`](crate::MessageId), the id is `sha256:` and its hash in hexadecimal.
     CloudEvents,
     /// A header set by the producer.
     Header(String),

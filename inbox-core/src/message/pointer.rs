@@ -2,7 +2,14 @@
 
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize as _, DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess,
+    Visitor,
+};
+use serde_json::value::RawValue;
+
+use super::envelope::UnreadablePayload;
+use super::json;
 
 /// What lies at a place of a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,46 +21,57 @@ pub(crate) enum Found {
     Fraction,
     Array,
     Object,
+    /// Members of one name lead to different values, and readers differ in which they take (RFC 8259, section 4).
+    Several,
+}
+
+impl Found {
+    /// Goes by the text, so that an integer of any length keeps its digits.
+    fn of(value: &RawValue) -> Result<Self, serde_json::Error> {
+        let text = value.get();
+        Ok(match text.as_bytes() {
+            [b'"', ..] => Self::Text(serde_json::from_str(text)?),
+            [b'{', ..] => Self::Object,
+            [b'[', ..] => Self::Array,
+            b"null" => Self::Null,
+            b"true" | b"false" => Self::Boolean,
+            _ if text.contains(['.', 'e', 'E']) => Self::Fraction,
+            _ => Self::Text(text.to_owned()),
+        })
+    }
 }
 
 /// The value at a JSON pointer (RFC 6901) into a document; `None`: there is none.
-pub(crate) fn find(document: &[u8], pointer: &str) -> Result<Option<Found>, serde_json::Error> {
+pub(crate) fn find(document: &[u8], pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return Ok(None);
     }
-    let mut document = serde_json::Deserializer::from_slice(document);
-    let found = At(pointer.strip_prefix('/')).deserialize(&mut document)?;
-    document.end()?;
-    Ok(found)
+    json::read_with(document, At(pointer.strip_prefix('/')))
 }
 
 /// The rest of a pointer behind its `/`, from the value that is read next on.
+#[derive(Clone, Copy)]
 struct At<'p>(Option<&'p str>);
-
-impl<'p> At<'p> {
-    /// The first token and what is behind it.
-    fn step(&self) -> Option<(&'p str, Self)> {
-        let rest = self.0?;
-        Some(match rest.split_once('/') {
-            Some((token, rest)) => (token, Self(Some(rest))),
-            None => (rest, Self(None)),
-        })
-    }
-
-    fn leaf(&self, found: Found) -> Option<Found> {
-        self.0.is_none().then_some(found)
-    }
-}
 
 impl<'de> DeserializeSeed<'de> for At<'_> {
     type Value = Option<Found>;
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<Self::Value, D::Error> {
-        value.deserialize_any(self)
+        let Some(pointer) = self.0 else {
+            let found = Found::of(<&RawValue>::deserialize(value)?);
+            return found.map(Some).map_err(D::Error::custom);
+        };
+        value.deserialize_any(match pointer.split_once('/') {
+            Some((token, rest)) => Within(token, At(Some(rest))),
+            None => Within(pointer, At(None)),
+        })
     }
 }
 
-impl<'de> Visitor<'de> for At<'_> {
+/// The token of a member or an element, and what is looked for in it.
+struct Within<'p>(&'p str, At<'p>);
+
+impl<'de> Visitor<'de> for Within<'_> {
     type Value = Option<Found>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -61,45 +79,40 @@ impl<'de> Visitor<'de> for At<'_> {
     }
 
     fn visit_bool<E>(self, _: bool) -> Result<Self::Value, E> {
-        Ok(self.leaf(Found::Boolean))
+        Ok(None)
     }
 
-    fn visit_i64<E>(self, number: i64) -> Result<Self::Value, E> {
-        Ok(self.0.is_none().then(|| Found::Text(number.to_string())))
+    fn visit_i64<E>(self, _: i64) -> Result<Self::Value, E> {
+        Ok(None)
     }
 
-    fn visit_u64<E>(self, number: u64) -> Result<Self::Value, E> {
-        Ok(self.0.is_none().then(|| Found::Text(number.to_string())))
+    fn visit_u64<E>(self, _: u64) -> Result<Self::Value, E> {
+        Ok(None)
     }
 
     fn visit_f64<E>(self, _: f64) -> Result<Self::Value, E> {
-        Ok(self.leaf(Found::Fraction))
+        Ok(None)
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
-        Ok(self.0.is_none().then(|| Found::Text(text.to_owned())))
+    fn visit_str<E>(self, _: &str) -> Result<Self::Value, E> {
+        Ok(None)
     }
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(self.leaf(Found::Null))
+        Ok(None)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Self::Value, A::Error> {
-        let Some((token, rest)) = self.step() else {
-            while values.next_element::<IgnoredAny>()?.is_some() {}
-            return Ok(Some(Found::Array));
-        };
+        let Self(token, rest) = self;
         // No leading zeros and no sign: "00" and "+1" are no indices.
         let is_index = token == "0"
             || (!token.starts_with('0') && token.bytes().all(|byte| byte.is_ascii_digit()));
         let index = is_index.then(|| token.parse::<usize>().ok()).flatten();
-        let mut rest = Some(rest);
         let mut found = None;
         let mut position = 0;
         loop {
-            let is_it = index == Some(position);
-            if let Some(at) = rest.take_if(|_| is_it) {
-                match values.next_element_seed(at)? {
+            if index == Some(position) {
+                match values.next_element_seed(rest)? {
                     Some(value) => found = value,
                     None => break,
                 }
@@ -113,30 +126,21 @@ impl<'de> Visitor<'de> for At<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
-        let step = self.step();
-        loop {
-            let name = Name(step.as_ref().map(|(token, _)| *token));
-            let Some(is_it) = members.next_key_seed(name)? else {
-                break;
-            };
-            match &step {
-                // Of two members with one name, the last counts.
-                Some((_, rest)) if is_it => found = members.next_value_seed(At(rest.0))?,
-                _ => {
-                    members.next_value::<IgnoredAny>()?;
-                }
+        while let Some(is_it) = members.next_key_seed(Name(self.0))? {
+            if is_it {
+                let value = members.next_value_seed(self.1)?;
+                let differs = found.is_some_and(|earlier| earlier != value);
+                found = Some(if differs { Some(Found::Several) } else { value });
+            } else {
+                members.next_value::<IgnoredAny>()?;
             }
         }
-        Ok(if step.is_none() {
-            Some(Found::Object)
-        } else {
-            found
-        })
+        Ok(found.flatten())
     }
 }
 
 /// Whether a member's name is the one that a token means.
-struct Name<'p>(Option<&'p str>);
+struct Name<'p>(&'p str);
 
 impl<'de> DeserializeSeed<'de> for Name<'_> {
     type Value = bool;
@@ -154,13 +158,12 @@ impl Visitor<'_> for Name<'_> {
     }
 
     fn visit_str<E>(self, name: &str) -> Result<bool, E> {
-        Ok(self.0.is_some_and(|token| {
-            if token.contains('~') {
-                token.replace("~1", "/").replace("~0", "~") == name
-            } else {
-                token == name
-            }
-        }))
+        let Self(token) = self;
+        Ok(if token.contains('~') {
+            token.replace("~1", "/").replace("~0", "~") == name
+        } else {
+            token == name
+        })
     }
 }
 
@@ -188,9 +191,7 @@ mod tests {
     fn the_value_is_that_of_the_whole_document() {
         let documents = [
             r#"{"a":{"b":["x",{"c":"deep"},7]},"a/b":"slash","m~n":"tilde","":"empty","é":-3}"#,
-            r#"{"a":1,"a":{"b":"last"}}"#,
-            r#"{"a":{"b":"first"},"a":1}"#,
-            r#"[["in"],"1",2.5,true,null,18446744073709551615,18446744073709551616]"#,
+            r#"[["in"],"1",2.5,true,null,18446744073709551615]"#,
             r#""text""#,
             "7",
             "{}",

@@ -27,9 +27,9 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A property that travels in a header of one of these names; `None` if it is ambiguous or not UTF-8.
-pub(super) fn property(headers: &Headers, names: &[&str]) -> Option<String> {
-    let mut values = names.iter().flat_map(|name| headers.get_all(name));
+/// A property that travels in the header of this name; `None` if it is ambiguous or not UTF-8.
+pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
+    let mut values = headers.get_all(name);
     let first = values.next()?;
     let text = std::str::from_utf8(first).ok()?;
     values.all(|other| other == first).then(|| text.to_owned())

@@ -61,7 +61,10 @@ fn tasks<Db: InboxDatabase>(
         return tasks;
     }
     let why = match type_name {
-        None => NO_TYPE.to_owned(),
+        None => match envelope.body() {
+            Ok(_) => NO_TYPE.to_owned(),
+            Err(why) => format!("the message has no type that can be read: {why}"),
+        },
         Some(name) if !route.ignored.contains(name) => {
             format!("no handler takes messages of type {name:?}")
         }

@@ -15,6 +15,10 @@ pub(super) const TYPE: &str = "message-type";
 const CORRELATION_ID: &str = "correlation-id";
 const CONTENT_TYPE: &str = "content-type";
 
+/// What an envelope has no field for.
+const KEY: &str = "kafka-key";
+const TOMBSTONE: &str = "kafka-tombstone";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderedBy {
     Key,
@@ -28,17 +32,22 @@ pub(super) fn envelope(
 ) -> Envelope {
     let payload = record.payload().unwrap_or_default();
     let mut envelope = Envelope::new(Bytes::copy_from_slice(payload));
-    for header in record.headers().into_iter().flat_map(readable) {
-        if let Some(value) = header.value {
-            envelope
-                .headers
-                .push(header.key, Bytes::copy_from_slice(value));
+    if record.payload().is_none() {
+        envelope.headers.push(TOMBSTONE, "true");
+    }
+    if let (OrderedBy::Partition, Some(key)) = (ordered_by, record.key()) {
+        envelope.headers.push(KEY, Bytes::copy_from_slice(key));
+    }
+    for Header { key, value } in record.headers().into_iter().flat_map(readable) {
+        match value {
+            Some(value) => envelope.headers.push(key, Bytes::copy_from_slice(value)),
+            None => envelope.headers.push_null(key),
         }
     }
-    envelope.id = property(&envelope.headers, &[ID]);
-    envelope.message_type = property(&envelope.headers, &[type_header]);
-    envelope.content_type = property(&envelope.headers, &[CONTENT_TYPE]);
-    envelope.correlation_id = property(&envelope.headers, &[CORRELATION_ID]);
+    envelope.id = property(&envelope.headers, ID);
+    envelope.message_type = property(&envelope.headers, type_header);
+    envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
+    envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
     envelope.key = match ordered_by {
         OrderedBy::Key => record.key().map(key),
         OrderedBy::Partition => Some(format!("{}/{}", record.topic(), record.partition())),
@@ -52,10 +61,16 @@ pub(super) fn envelope(
     envelope
 }
 
-/// Leaves out headers whose name is not UTF-8. Brokers accept them, and rdkafka has no way to look that does not panic.
+/// Of a header whose name is not UTF-8 only a mark remains. Brokers accept it, and rdkafka has no safe way to look at
+/// its name or value that does not panic.
 fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
-    (0..headers.count())
-        .filter_map(|index| catch_unwind(AssertUnwindSafe(|| headers.try_get(index))).ok()?)
+    (0..headers.count()).filter_map(|index| {
+        let mark = Header {
+            key: "\u{fffd}",
+            value: None,
+        };
+        catch_unwind(AssertUnwindSafe(|| headers.try_get(index))).unwrap_or(Some(mark))
+    })
 }
 
 /// A key that a database cannot store as text is hex-encoded, so that different keys stay different.
@@ -75,11 +90,10 @@ fn key(bytes: &[u8]) -> String {
 
 pub(super) fn headers(envelope: &Envelope) -> Result<OwnedHeaders, String> {
     let mut headers = OwnedHeaders::new();
-    for (key, value) in envelope.headers.iter() {
+    for (key, value) in envelope.headers.entries() {
         if key.contains('\0') {
             return Err("the name of one of its headers contains U+0000".to_owned());
         }
-        let value = Some(value);
         headers = headers.insert(Header { key, value });
     }
     for (key, property) in [
@@ -159,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_null_body_is_an_empty_payload_and_a_header_without_value_is_absent() {
+    fn a_null_body_and_a_null_header_are_told_from_empty_ones() {
         let nothing: Option<&[u8]> = None;
         let headers = OwnedHeaders::new().insert(Header {
             key: ID,
@@ -168,8 +182,20 @@ mod tests {
         let read = read(&record(None, None, headers));
         assert!(read.payload.is_empty());
         assert_eq!(read.id, None);
-        assert_eq!(read.headers.iter().count(), 0);
+        let kept: Vec<_> = read.headers.entries().collect();
+        assert_eq!(kept, [(TOMBSTONE, Some(&b"true"[..])), (ID, None)]);
+        assert_eq!(super::headers(&read).unwrap().get(1).value, None);
         assert_eq!(read.key, None);
+    }
+
+    #[test]
+    fn properties_are_found_in_any_case() {
+        let sent = Envelope::new("")
+            .header("Content-Type", "application/cloudevents+json")
+            .header("MESSAGE-TYPE", "T");
+        let read = read(&record(Some(b"{}"), None, headers(&sent).unwrap()));
+        assert!(read.is_structured_cloud_event());
+        assert_eq!(read.message_type.as_deref(), Some("T"));
     }
 
     #[test]
@@ -200,6 +226,7 @@ mod tests {
         let record = record(Some(b""), Some(b"acc-1"), OwnedHeaders::new());
         let read = envelope(&record, OrderedBy::Partition, TYPE);
         assert_eq!(read.key.as_deref(), Some("orders/3"));
+        assert_eq!(read.headers.get_str(KEY), Some("acc-1"));
     }
 
     #[test]

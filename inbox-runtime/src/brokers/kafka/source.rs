@@ -44,10 +44,13 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// Headers, key, timestamp and value are in the [`Envelope`](inbox_core::Envelope); the value is not touched. The headers
 /// `message-id`, `message-type`, `content-type` and `correlation-id` also fill the properties of that name. The id is
-/// taken from the CloudEvents attribute `id` (header `ce_id`, or structured mode), else from the headers `message-id` and
-/// `id`; never from topic, partition and offset, because a producer that repeats itself writes a second record at another
-/// offset. A null body (a tombstone) is an empty payload: what expects JSON is dead-lettered by it, unless
-/// [`skip_null_bodies`](Self::skip_null_bodies) passes such records over.
+/// a CloudEvent's `source` and `id`, else the header `message-id` or `id`; never topic, partition and offset, because a
+/// producer that repeats itself writes a second record at another offset.
+///
+/// A null body (a tombstone) is an empty payload with the header `kafka-tombstone`. It is `None` to a handler that takes an
+/// `Option` and undecodable for one that needs a value, unless [`skip_null_bodies`](Self::skip_null_bodies) passes it over.
+/// Where the partition is the envelope's key, the record's own is in the header `kafka-key`. The client cannot read a
+/// header whose name is not UTF-8: it arrives as U+FFFD without a value.
 ///
 /// # Order
 ///
@@ -141,7 +144,7 @@ impl KafkaSource {
     }
 
     id_options!(
-        "the CloudEvents attribute `id`, the headers `message-id` (also [`IdSource::Property`]) and `id`."
+        "a CloudEvent's `source` and `id`, the headers `message-id` (also [`IdSource::Property`]) and `id`."
     );
 
     /// The header that holds the message type, unless the message is a CloudEvent. The default is `message-type`.

@@ -36,7 +36,7 @@ impl MemoryBroker {
                 .counts_hand_backs(false)
                 .orders_by_key(true),
             counts_deliveries: true,
-            id_sources: vec![IdSource::Property, IdSource::CloudEvents],
+            id_sources: vec![IdSource::CloudEvents, IdSource::Property],
         }
     }
 }
@@ -63,7 +63,9 @@ impl MemorySource {
         self
     }
 
-    id_options!("[`Envelope::id`](inbox_core::Envelope::id), then the CloudEvents attribute.");
+    id_options!(
+        "a CloudEvent's `source` and `id`, then [`Envelope::id`](inbox_core::Envelope::id)."
+    );
 }
 
 #[async_trait]

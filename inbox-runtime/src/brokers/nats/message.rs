@@ -5,17 +5,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_nats::HeaderMap;
 use async_nats::header::{HeaderName, HeaderValue};
 use bytes::Bytes;
-use inbox_core::{Envelope, Headers};
+use inbox_core::{CLOUD_EVENTS_JSON, Envelope, Headers};
 
 use crate::brokers::common::property;
 
 /// The header of JetStream's own short-lived deduplication.
 pub(super) const MESSAGE_ID: &str = "Nats-Msg-Id";
 
-/// NATS has no message properties, so they travel in headers, in either spelling.
-const TYPE: [&str; 2] = ["type", "Type"];
-const CONTENT_TYPE: [&str; 2] = ["content-type", "Content-Type"];
-const CORRELATION_ID: [&str; 2] = ["correlation-id", "Correlation-Id"];
+/// NATS has no message properties, so they travel in headers.
+const TYPE: &str = "type";
+const CONTENT_TYPE: &str = "content-type";
+const CORRELATION_ID: &str = "correlation-id";
 
 /// A delivery's metadata, from its ack subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,15 +53,38 @@ impl Delivered {
 
 pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Headers) -> Envelope {
     let mut envelope = Envelope::new(payload).key(subject);
-    envelope.id = property(&headers, &[MESSAGE_ID]);
-    envelope.message_type = property(&headers, &TYPE);
-    envelope.content_type = property(&headers, &CONTENT_TYPE);
-    envelope.correlation_id = property(&headers, &CORRELATION_ID);
+    envelope.id = property(&headers, MESSAGE_ID);
+    envelope.message_type = property(&headers, TYPE);
+    envelope.content_type = property(&headers, CONTENT_TYPE);
+    envelope.correlation_id = property(&headers, CORRELATION_ID);
     envelope.headers = headers;
+    if is_unlabelled_event(&envelope) {
+        envelope.content_type = Some(CLOUD_EVENTS_JSON.to_owned());
+    }
     if envelope.type_name().is_none() {
         envelope.message_type = envelope.key.clone();
     }
     envelope
+}
+
+/// The NATS binding of CloudEvents 1.0.2 knows no headers, so only its required attributes give an event away.
+fn is_unlabelled_event(envelope: &Envelope) -> bool {
+    if [CONTENT_TYPE, "ce-id"]
+        .iter()
+        .any(|name| envelope.headers.get(name).is_some())
+    {
+        return false;
+    }
+    let text = std::str::from_utf8(&envelope.payload).unwrap_or_default();
+    // Other messages are not parsed for this.
+    text.contains(r#""specversion""#)
+        && serde_json::from_str(text.trim_start_matches('\u{feff}')).is_ok_and(
+            |event: serde_json::Value| {
+                ["specversion", "id", "source", "type"]
+                    .iter()
+                    .all(|name| event[name].is_string())
+            },
+        )
 }
 
 /// Sorted by name, because the client's map has no stable order.
@@ -111,9 +134,9 @@ pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
     }
     for (name, property) in [
         (MESSAGE_ID, &envelope.id),
-        (TYPE[0], &envelope.message_type),
-        (CONTENT_TYPE[0], &envelope.content_type),
-        (CORRELATION_ID[0], &envelope.correlation_id),
+        (TYPE, &envelope.message_type),
+        (CONTENT_TYPE, &envelope.content_type),
+        (CORRELATION_ID, &envelope.correlation_id),
     ] {
         if let Some(value) = property {
             add(name, value.as_bytes())?;
@@ -186,6 +209,22 @@ mod tests {
             [b"1", b"2"]
         );
         assert_eq!(envelope.headers.get_str(MESSAGE_ID), Some("m-1"));
+    }
+
+    #[test]
+    fn a_structured_event_needs_no_content_type() {
+        let event = r#"{"specversion":"1.0","id":"1","source":"/shop","type":"T","data":7}"#;
+        let read = envelope("orders.placed", event, Headers::new());
+        assert_eq!(read.type_name().as_deref(), Some("T"));
+        assert_eq!(&*read.body().unwrap(), b"7");
+        for (payload, header) in [
+            (event.to_owned(), ("CONTENT-TYPE", "application/json")),
+            (event.to_owned(), ("ce-id", "2")),
+            (format!(r#"{{"quoted":{event}}}"#), ("x", "")),
+        ] {
+            let other = envelope("orders.placed", payload, Headers::from_iter([header]));
+            assert!(!other.is_structured_cloud_event(), "{header:?}");
+        }
     }
 
     #[test]

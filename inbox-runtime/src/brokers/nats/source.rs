@@ -38,9 +38,11 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 ///
 /// The subject is its key, and also its type where neither a header `type` nor CloudEvents say one. The headers
 /// `content-type` and `correlation-id` are the properties of these names. The time is the one at which the stream stored
-/// the message. The id is `Nats-Msg-Id`, else the CloudEvents attribute `id`; never the message's place in the stream: a
+/// the message. The id is a CloudEvent's `source` and `id`, else `Nats-Msg-Id`; never its place in the stream: a
 /// producer that sends again after a lost confirm gets another one, and `Nats-Msg-Id` keeps JetStream itself from storing it
 /// twice for some minutes only.
+///
+/// A JSON object with `specversion`, `id`, `source` and `type` that comes without a content type is a structured CloudEvent.
 ///
 /// # What is checked
 ///
@@ -81,8 +83,8 @@ impl Nats {
             },
             declaration: None,
             id_sources: vec![
-                IdSource::Header(message::MESSAGE_ID.to_owned()),
                 IdSource::CloudEvents,
+                IdSource::Header(message::MESSAGE_ID.to_owned()),
             ],
             is_extended: true,
             longest_delay: LONGEST_DELAY,
@@ -102,7 +104,7 @@ impl JetStreamSource {
         self
     }
 
-    id_options!("the header `Nats-Msg-Id`, the CloudEvents attribute `id`.");
+    id_options!("a CloudEvent's `source` and `id`, the header `Nats-Msg-Id`.");
 
     /// Does not extend `ack_wait`. A message that is not settled in time, including its wait for a worker, is
     /// redelivered, which is safe but wasteful. The inbox refuses to start if a handler may run for longer than

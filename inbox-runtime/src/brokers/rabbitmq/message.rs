@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use inbox_core::Envelope;
+use inbox_core::{CONTENT_ENCODING, Envelope};
 use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};
@@ -17,6 +17,9 @@ const MAX_DEPTH: usize = 64;
 /// The delivery mode of a message that the server writes to disk.
 const PERSISTENT: u8 = 2;
 
+/// The end of the year 9999, in seconds. A later timestamp is in another unit.
+const LATEST_TIMESTAMP: u64 = 253_402_300_799;
+
 pub(super) fn envelope(delivery: Delivery) -> Envelope {
     let properties = &delivery.properties;
     let mut envelope = Envelope::new(delivery.data).key(delivery.routing_key.as_str());
@@ -24,16 +27,46 @@ pub(super) fn envelope(delivery: Delivery) -> Envelope {
     envelope.message_type = text(properties.kind());
     envelope.content_type = text(properties.content_type());
     envelope.correlation_id = text(properties.correlation_id());
-    // A timestamp that the clock cannot express is no reason to refuse the message.
     envelope.published_at = properties
         .timestamp()
+        .filter(|seconds| *seconds <= LATEST_TIMESTAMP)
         .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
+    for (name, value) in other_properties(properties) {
+        envelope.headers.push(name, value);
+    }
     for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
-        if let Some(value) = header(value) {
-            envelope.headers.push(name.as_str(), value);
+        match header(value) {
+            Some(value) => envelope.headers.push(name.as_str(), value),
+            None => envelope.headers.push_null(name.as_str()),
         }
     }
     envelope
+}
+
+/// The properties that an envelope has no field for, as headers.
+fn other_properties(properties: &BasicProperties) -> impl Iterator<Item = (&'static str, String)> {
+    let mode = properties
+        .delivery_mode()
+        .filter(|mode| *mode != PERSISTENT);
+    let no_time = properties
+        .timestamp()
+        .filter(|seconds| *seconds > LATEST_TIMESTAMP);
+    [
+        (CONTENT_ENCODING, text(properties.content_encoding())),
+        ("amqp-reply-to", text(properties.reply_to())),
+        ("amqp-expiration", text(properties.expiration())),
+        ("amqp-user-id", text(properties.user_id())),
+        ("amqp-app-id", text(properties.app_id())),
+        ("amqp-cluster-id", text(properties.cluster_id())),
+        (
+            "amqp-priority",
+            properties.priority().map(|n| n.to_string()),
+        ),
+        ("amqp-delivery-mode", mode.map(|n| n.to_string())),
+        ("amqp-timestamp", no_time.map(|n| n.to_string())),
+    ]
+    .into_iter()
+    .filter_map(|(name, value)| Some((name, value?)))
 }
 
 /// A quorum queue's `x-delivery-count`, which some versions omit on the first delivery.
@@ -170,6 +203,15 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
     if let Some(id) = named("correlation id", &envelope.correlation_id)? {
         properties = properties.with_correlation_id(id);
     }
+    // Of the other properties only this one is restored: it describes the payload, the rest one way that it went.
+    let encodings = envelope
+        .headers
+        .get_all(CONTENT_ENCODING)
+        .map(|list| String::from_utf8_lossy(list).into_owned());
+    let encodings = encodings.reduce(|first, next| format!("{first}, {next}"));
+    if let Some(encodings) = named("content encoding", &encodings)? {
+        properties = properties.with_content_encoding(encodings);
+    }
     if let Some(published_at) = envelope.published_at {
         let seconds = published_at
             .duration_since(UNIX_EPOCH)
@@ -178,10 +220,15 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
         properties = properties.with_timestamp(seconds);
     }
     let mut headers = FieldTable::default();
-    for (name, value) in envelope.headers.iter() {
-        size += name.len() + value.len() + 6;
+    for (name, value) in envelope.headers.entries() {
+        if name.eq_ignore_ascii_case(CONTENT_ENCODING) {
+            continue;
+        }
+        size += name.len() + value.map_or(0, <[u8]>::len) + 6;
         let name = short(name).map_err(|problem| format!("its header {problem}"))?;
-        let value = AMQPValue::LongString(value.to_vec().into());
+        let value = value.map_or(AMQPValue::Void, |value| {
+            AMQPValue::LongString(value.to_vec().into())
+        });
         match headers.inner().get(&name) {
             Some(earlier) if *earlier != value => {
                 return Err(format!(
@@ -204,6 +251,51 @@ mod tests {
     fn shown(value: &AMQPValue) -> String {
         let bytes = header(value).unwrap();
         String::from_utf8(bytes.to_vec()).unwrap()
+    }
+
+    #[test]
+    fn every_property_is_kept_and_can_be_passed_on() {
+        let received = |properties| {
+            let mut delivery = Delivery::mock(1, "".into(), "orders".into(), false, Vec::new());
+            delivery.properties = properties;
+            envelope(delivery)
+        };
+        let mut headers = FieldTable::default();
+        headers.insert("null".into(), AMQPValue::Void);
+        let first = received(
+            BasicProperties::default()
+                .with_content_encoding("gzip".into())
+                .with_reply_to("answers".into())
+                .with_expiration("60000".into())
+                .with_user_id("ada".into())
+                .with_app_id("shop".into())
+                .with_cluster_id("eu".into())
+                .with_priority(5)
+                .with_delivery_mode(1)
+                .with_timestamp(1_700_000_000_000)
+                .with_headers(headers),
+        );
+        let (passed_on, _) = properties(&first).unwrap();
+        assert_eq!(text(passed_on.content_encoding()).as_deref(), Some("gzip"));
+        for Envelope { headers, .. } in [first, received(passed_on)] {
+            for (name, value) in [
+                ("content-encoding", "gzip"),
+                ("amqp-reply-to", "answers"),
+                ("amqp-expiration", "60000"),
+                ("amqp-user-id", "ada"),
+                ("amqp-app-id", "shop"),
+                ("amqp-cluster-id", "eu"),
+                ("amqp-priority", "5"),
+                ("amqp-delivery-mode", "1"),
+                ("amqp-timestamp", "1700000000000"),
+            ] {
+                assert_eq!(headers.get_str(name), Some(value), "{name}");
+            }
+            assert_eq!(
+                headers.entries().skip(9).collect::<Vec<_>>(),
+                [("null", None)]
+            );
+        }
     }
 
     #[test]

@@ -31,8 +31,12 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The properties `message-id`, `type`, `content-type`, `correlation-id` and `timestamp`, the routing key and
 /// the headers are in the [`Envelope`](inbox_core::Envelope); the payload is not touched. Texts and byte arrays
 /// among the headers keep their bytes, numbers are decimal text, booleans `true` or `false`, tables and arrays
-/// JSON; a header without a value is as good as absent. A message that is handed back goes to the queue again
+/// JSON; a header without a value is kept as null. A message that is handed back goes to the queue again
 /// and is never rejected, for without a dead letter exchange RabbitMQ drops what is rejected.
+///
+/// The other properties become headers: `content-encoding`, `amqp-reply-to`, `amqp-expiration`, `amqp-user-id`,
+/// `amqp-app-id`, `amqp-cluster-id`, `amqp-priority`, `amqp-delivery-mode` unless it is persistent, and `amqp-timestamp`
+/// if it is too large to be a time. A producer can write such headers itself, so `amqp-user-id` proves nothing.
 ///
 /// # What it cannot do
 ///
@@ -71,8 +75,8 @@ impl RabbitMq {
             declaration: None,
             consumer_tag: String::new(),
             id_sources: vec![
-                IdSource::Property,
                 IdSource::CloudEvents,
+                IdSource::Property,
                 IdSource::Header("message-id".to_owned()),
                 IdSource::Header("x-message-id".to_owned()),
             ],
@@ -100,7 +104,7 @@ impl RabbitMqSource {
     }
 
     id_options!(
-        "the property `message-id`, the CloudEvents attribute `id`, the headers `message-id` and `x-message-id`."
+        "a CloudEvent's `source` and `id`, the property `message-id`, the headers `message-id` and `x-message-id`."
     );
 
     /// The server's `consumer_timeout`, after which it requeues everything unsettled: 30 minutes by default, `None` if

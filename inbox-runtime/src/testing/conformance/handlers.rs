@@ -176,7 +176,7 @@ fn failed(error: impl Into<BoxError>) -> CallError {
 
 fn amount(incoming: &Incoming<'_>) -> Result<i64, DecodeError> {
     let body: serde_json::Value =
-        serde_json::from_slice(&incoming.body()).map_err(DecodeError::new)?;
+        serde_json::from_slice(&incoming.body()?).map_err(DecodeError::new)?;
     body["amount"]
         .as_i64()
         .ok_or_else(|| DecodeError::new("no amount"))

@@ -1137,6 +1137,7 @@ async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
         .header("traceparent", "00-1");
     publisher.publish(&topic.name, &sent).await.unwrap();
     let event = Envelope::new("{}")
+        .header("ce_source", "/shop")
         .header("ce_id", "e-1")
         .header("ce_type", "OrderPlaced");
     publisher.publish(&topic.name, &event).await.unwrap();
@@ -1185,5 +1186,5 @@ async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
         .envelope;
     assert_eq!(event.type_name().as_deref(), Some("OrderPlaced"));
     let id = event.identify(inbox_core::IdFrom::MessageId, &source.id_sources(), None);
-    assert_eq!(id.unwrap().as_str(), "e-1");
+    assert_eq!(id.unwrap().as_str(), "5:/shop:e-1");
 }

@@ -400,7 +400,7 @@ on_each_database! {
         stream.publish_raw(&[(id, "one"), (id, "two"), typed, ("ce-id", "three")], ambiguous).await;
         stream.publish_raw(&[(id, "unknown-1"), ("type", "OrderPlaced.v2")], b"v2").await;
         stream.publish_raw(&[(id, "untyped-1")], b"").await;
-        stream.publish_raw(&[("ce-id", "event-1"), ("ce-type", "OrderPlaced")], body).await;
+        stream.publish_raw(&[(id, "1"), ("ce-source", "/shop"), ("ce-id", "1"), ("ce-type", "OrderPlaced")], body).await;
         stream.publish_raw(&[(id, "same"), (id, "same"), typed], body).await;
         stream.publish(order("m-2")).await;
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
@@ -423,7 +423,7 @@ on_each_database! {
         for body in [&b"\xff\xfe\x00 no JSON"[..], br#"{"account":"acc-1"}"#, body, ambiguous, b"v2", b""] {
             assert!(kept.iter().any(|payload| payload == body), "{body:?} is not kept");
         }
-        for id in ["event-1", "same", "m-2"] {
+        for id in ["5:/shop:1", "same", "m-2"] {
             sandbox.assert_stored_once(id).await;
         }
         assert_eq!(sandbox.claims_total().await, 3);
@@ -815,10 +815,10 @@ async fn several_inboxes_share_one_consumer_and_what_one_leaves_another_takes() 
     for n in 0..100 {
         stream.publish(order(&format!("m-{n}"))).await;
         if n % 3 == 0 {
-            // Another id than the stream's own window of copies would know, and the same message for the inbox.
+            // In this spelling the stream's own window of copies does not see the id; the inbox does.
             stream
                 .publish_raw(
-                    &[("ce-id", &format!("m-{n}")), ("type", "OrderPlaced")],
+                    &[("nats-msg-id", &format!("m-{n}")), ("type", "OrderPlaced")],
                     br#"{"account":"acc-1","amount":100}"#,
                 )
                 .await;

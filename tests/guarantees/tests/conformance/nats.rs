@@ -54,7 +54,7 @@ impl<const EXTENDED: bool> JetStream<EXTENDED> {
     }
 
     /// Messages as the server stores them. It carries no blank id, and under `Nats-Msg-Id` it would drop a copy that comes too
-    /// soon, so copies have their id in the other place where the source looks.
+    /// soon, so copies have their id under that name in lower case, which only the source reads.
     fn as_stored(&self, messages: &[Envelope]) -> Vec<Envelope> {
         let mut published = self.published.lock().unwrap();
         let stored = messages.iter().map(|message| {
@@ -68,7 +68,7 @@ impl<const EXTENDED: bool> JetStream<EXTENDED> {
                 Some(id) if published.insert(id.to_owned()) => stored,
                 Some(id) => {
                     stored.id = None;
-                    stored.header("ce-id", id.to_owned())
+                    stored.header("nats-msg-id", id.to_owned())
                 }
             }
         });

@@ -11,4 +11,5 @@ mod identity;
 mod in_flight;
 mod neighbours;
 mod ordering;
+mod producers;
 mod shared_transactions;

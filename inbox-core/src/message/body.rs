@@ -1,0 +1,77 @@
+//! The body of a message: its payload without what it was wrapped in for the way.
+
+use std::borrow::Cow;
+
+use serde::de::DeserializeOwned;
+
+use super::cloud_event::{self, Data};
+use super::envelope::{Envelope, UnreadablePayload};
+use super::pointer::{self, Found};
+use super::{encoding, json};
+
+impl Envelope {
+    /// The bytes to decode: the payload, inflated if the header `content-encoding` says `gzip` or `deflate`; of a
+    /// structured CloudEvent, the data alone, which is empty if it has none.
+    ///
+    /// # Errors
+    ///
+    /// [`UnreadablePayload`] for another content encoding, more than 16 MiB after inflating, a malformed event, a
+    /// batch of events, or an event format other than JSON.
+    pub fn body(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+        self.unwrapped(|text| text)
+    }
+
+    /// Whether the content type says that the payload is a CloudEvent in structured JSON mode
+    /// (CloudEvents 1.0.2, HTTP and AMQP bindings, "structured content mode").
+    #[must_use]
+    pub fn is_structured_cloud_event(&self) -> bool {
+        cloud_event::is_structured(self).unwrap_or(false)
+    }
+
+    /// The body, decoded as JSON. An empty one is `null`.
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, UnreadablePayload> {
+        match &*self.json()? {
+            [] => json::read(b"null").map_err(|_| {
+                UnreadablePayload::new(
+                    "it is empty, or a CloudEvent without data; a handler that expects this takes an `Option`",
+                )
+            }),
+            body => json::read(body),
+        }
+    }
+
+    /// The value at a JSON pointer into the body.
+    pub(super) fn find(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
+        let body = self.json()?;
+        if body.is_empty() {
+            return Ok(None);
+        }
+        match (
+            pointer::find(&body, pointer)?,
+            pointer.strip_prefix("/data"),
+        ) {
+            // The pointer was written for the event as it travels.
+            (None, Some(rest)) if self.is_structured_cloud_event() => pointer::find(&body, rest),
+            (found, _) => Ok(found),
+        }
+    }
+
+    /// The body for a reader of JSON, to which the text of an event is a string.
+    fn json(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+        self.unwrapped(|text| serde_json::Value::String(text).to_string())
+    }
+
+    fn unwrapped(
+        &self,
+        write_text: fn(String) -> String,
+    ) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+        let plain = encoding::plain(self)?;
+        if !cloud_event::is_structured(self)? {
+            return Ok(plain);
+        }
+        Ok(Cow::Owned(match Data::of(&plain)? {
+            Data::Bytes(bytes) => bytes,
+            Data::Text(text) => write_text(text).into_bytes(),
+        }))
+    }
+}

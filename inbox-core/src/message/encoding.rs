@@ -1,0 +1,79 @@
+//! Undoes the content encoding of a payload.
+
+use std::borrow::Cow;
+use std::io::Read;
+
+use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
+use serde::de::IgnoredAny;
+
+use super::envelope::{Envelope, UnreadablePayload};
+use super::json;
+
+/// The header that lists how a payload was compressed, in that order (RFC 9110, section 8.4).
+pub const CONTENT_ENCODING: &str = "content-encoding";
+
+/// For all layers together. A megabyte of gzip can hold a gigabyte.
+const MAX_INFLATED_MIB: usize = 16;
+
+/// The payload as it was before its producer compressed it.
+pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+    let mut bytes = Cow::Borrowed(&*envelope.payload);
+    if envelope.headers.get(CONTENT_ENCODING).is_none() || bytes.is_empty() {
+        return Ok(bytes);
+    }
+    let lists = envelope.headers.get_all(CONTENT_ENCODING);
+    // Spring AMQP writes `gzip:UTF-8`.
+    let encodings = lists.flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
+    let encodings: Vec<_> = encodings
+        .map(<[u8]>::trim_ascii)
+        .filter(|name| !changes_nothing(name))
+        .collect();
+    let mut room = MAX_INFLATED_MIB << 20;
+    for encoding in encodings.into_iter().rev() {
+        let encoding = String::from_utf8_lossy(encoding).to_ascii_lowercase();
+        let inflated = match encoding.as_str() {
+            "gzip" | "x-gzip" => inflate(MultiGzDecoder::new(&*bytes), &mut room),
+            "deflate" => inflate(ZlibDecoder::new(&*bytes), &mut room),
+            _ => Err("only `gzip` and `deflate` can be read".to_owned()),
+        };
+        match inflated {
+            Ok(inflated) => bytes = Cow::Owned(inflated),
+            // AMQP producers put all sorts of words here, and bridges inflate and leave the header.
+            Err(_) if json::read::<IgnoredAny>(&bytes).is_ok() => break,
+            Err(why) => {
+                let encoding = encoding.escape_debug().to_string();
+                return Err(UnreadablePayload::new(format!(
+                    "its content encoding is `{encoding:.40}`, but {why}"
+                )));
+            }
+        }
+    }
+    Ok(bytes)
+}
+
+/// Spring AMQP and Celery name the character set here.
+fn changes_nothing(encoding: &[u8]) -> bool {
+    [
+        "",
+        "identity",
+        "binary",
+        "utf-8",
+        "utf8",
+        "us-ascii",
+        "iso-8859-1",
+    ]
+    .iter()
+    .any(|name| encoding.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+fn inflate(decoder: impl Read, room: &mut usize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    decoder
+        .take(*room as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| format!("it cannot be inflated ({error})"))?;
+    *room = room
+        .checked_sub(bytes.len())
+        .ok_or_else(|| format!("it inflates to more than the limit of {MAX_INFLATED_MIB} MiB"))?;
+    Ok(bytes)
+}

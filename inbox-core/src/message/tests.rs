@@ -1,0 +1,313 @@
+//! What is read from the messages that producers write: id, ordering key and body.
+
+use std::io::Read;
+
+use flate2::Compression;
+use flate2::bufread::{GzEncoder, ZlibEncoder};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::envelope::Envelope;
+use super::place::{IdFrom, IdSource, OrderBy};
+
+const BODY: &str = r#"{"id":7}"#;
+
+fn with(headers: &[(&'static str, &str)]) -> Envelope {
+    let add =
+        |envelope: Envelope, &(name, value): &(&str, &str)| envelope.header(name, value.to_owned());
+    headers.iter().fold(Envelope::new(BODY), add)
+}
+
+fn structured(payload: impl Into<Vec<u8>>) -> Envelope {
+    Envelope::new(payload.into()).content_type("application/cloudevents+json")
+}
+
+fn event(members: &str) -> Envelope {
+    structured(format!(r#"{{"source":"/é","id":"a 1",{members}}}"#))
+}
+
+fn all_of(mut encoder: impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encoder.read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
+fn gzip(plain: impl AsRef<[u8]>) -> Vec<u8> {
+    all_of(GzEncoder::new(plain.as_ref(), Compression::fast()))
+}
+
+fn deflate(plain: &str) -> Vec<u8> {
+    all_of(ZlibEncoder::new(plain.as_bytes(), Compression::fast()))
+}
+
+fn encoded(encoding: &'static str, payload: impl Into<Vec<u8>>) -> Envelope {
+    Envelope::new(payload.into()).header("Content-Encoding", encoding)
+}
+
+fn id(envelope: &Envelope, from: IdFrom, scope: Option<&str>) -> Result<String, String> {
+    let places = [
+        IdSource::CloudEvents,
+        IdSource::Property,
+        IdSource::Header("x-id".to_owned()),
+    ];
+    match envelope.identify(from, &places, scope) {
+        Ok(id) => Ok(id.to_string()),
+        Err(problem) => Err(problem.to_string()),
+    }
+}
+
+#[test]
+fn an_event_has_one_id_and_one_type_in_every_binding_and_mode() {
+    let whole = r#"{"source":"/\u00e9","id":"a 1","type":"T"}"#;
+    for envelope in [
+        with(&[("ce_source", "/é"), ("ce_id", "a 1"), ("ce_type", "T")]),
+        with(&[
+            ("Ce-Source", "/%C3%a9"),
+            ("CE-ID", "a%201"),
+            ("Ce-Type", "%54"),
+        ]),
+        with(&[
+            ("ce-source", "/é"),
+            ("ce-id", r#""a\ %31""#),
+            ("ce-type", "T"),
+        ]),
+        with(&[
+            ("cloudEvents:source", "/é"),
+            ("cloudevents_id", "a 1"),
+            ("cloudEvents_type", "T"),
+        ]),
+        structured(whole).header("ce_id", "of an earlier hop"),
+        structured(format!("\u{feff}{whole}")),
+        structured(gzip(whole)).header("content-encoding", "gzip"),
+        structured(whole).content_type(" Application/CloudEvents+JSON ; charset=UTF-8"),
+        Envelope::new(whole).header("Content-Type", "application/cloudevents"),
+    ] {
+        for from in [IdFrom::MessageId, IdFrom::CloudEvents] {
+            assert_eq!(
+                id(&envelope, from, None).as_deref(),
+                Ok("3:/é:a 1"),
+                "{envelope:?}"
+            );
+        }
+        assert_eq!(envelope.type_name().as_deref(), Some("T"), "{envelope:?}");
+    }
+}
+
+#[test]
+fn an_id_holds_all_that_tells_its_message_from_others() {
+    for (envelope, expected) in [
+        (with(&[("ce_source", "a:b"), ("ce_id", "c")]), "3:a:b:c"),
+        (with(&[("ce_source", "a"), ("ce_id", "b:c")]), "1:a:b:c"),
+        (with(&[("ce_source", "a"), ("ce_id", "%31")]), "1:a:%31"),
+        (with(&[("ce-source", "a"), ("ce-id", "%2531")]), "1:a:%31"),
+        (
+            with(&[("ce_source", &"a".repeat(300)), ("ce_id", "1")]),
+            "sha256:63eb4dc50c2d66adfd258d4dd5448b2da94e252cc4a5d187aad99432be85551a",
+        ),
+        (with(&[("ce_id", "1")]).id("m-1"), "m-1"),
+        (with(&[("X-Id", "1"), ("X-ID", "1")]), "1"),
+    ] {
+        assert_eq!(
+            id(&envelope, IdFrom::MessageId, None).as_deref(),
+            Ok(expected)
+        );
+    }
+}
+
+#[test]
+fn an_id_that_is_partial_or_ambiguous_is_refused() {
+    let from_a_shop = |name, id| with(&[("ce_source", "/shop"), (name, id)]);
+    for (envelope, says) in [
+        (with(&[("ce_id", "1")]), "`source` and `id` together"),
+        (
+            with(&[("ce_id", "1"), ("ce_source", "")]),
+            "`source`: it is empty",
+        ),
+        (from_a_shop("ce-id", "%20"), "blank"),
+        (from_a_shop("ce-id", "%C0%A0"), "not UTF-8"),
+        (from_a_shop("ce-id", "1").header("ce_id", "2"), "several"),
+        (event(r#""id":"2""#), "several"),
+        (with(&[("x-id", "1"), ("X-Id", "2")]), "several"),
+        (with(&[("x-id", "1")]).id(""), "empty"),
+        (
+            with(&[]).content_type("application/cloudevents-batch+json"),
+            "batch",
+        ),
+    ] {
+        let problem = id(&envelope, IdFrom::MessageId, None).unwrap_err();
+        assert!(problem.contains(says), "{says}: {problem}");
+    }
+}
+
+#[test]
+fn a_pointer_takes_a_string_or_all_digits_of_an_integer() {
+    let at = |value: &str| {
+        let envelope = Envelope::new(format!(r#"{{"order":{{"id": {value} }}}}"#));
+        id(&envelope, IdFrom::Payload("/order/id"), None)
+    };
+    for integer in ["-7", "9007199254740993", "18446744073709551617"] {
+        assert_eq!(at(integer).as_deref(), Ok(integer));
+    }
+    assert_eq!(at(r#""o-1","id":"o-1""#).as_deref(), Ok("o-1"));
+    for (value, says) in [
+        ("1.0", "fraction"),
+        ("1e21", "exponent"),
+        ("null", "missing"),
+        (r#""\ud800""#, "cannot be read"),
+        (r#"1,"id":2,"id":2"#, "several"),
+        (r#"1},"order":{"other":2"#, "several"),
+    ] {
+        let problem = at(value).unwrap_err();
+        assert!(problem.contains(says), "{says}: {problem}");
+    }
+}
+
+#[test]
+fn the_scope_is_part_of_the_id_and_of_its_length() {
+    let scoped = |envelope| id(&envelope, IdFrom::MessageId, Some("eu"));
+    assert_eq!(scoped(with(&[]).id("m-1")).as_deref(), Ok("eu/m-1"));
+    assert!(scoped(with(&[]).id("a".repeat(255))).is_err());
+    assert!(scoped(with(&[]).id("")).is_err());
+    for (length, start) in [(248, "eu/1:a:1"), (249, "eu/sha256:")] {
+        let event = with(&[("ce_source", "a"), ("ce_id", &"1".repeat(length))]);
+        assert!(scoped(event).unwrap().starts_with(start));
+    }
+}
+
+#[test]
+fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
+    for envelope in [
+        Envelope::new(format!("\u{feff}{BODY}")),
+        encoded("GZIP", gzip(BODY)),
+        encoded("gzip:UTF-8", gzip(format!("\u{feff}{BODY}"))),
+        encoded("x-gzip", [gzip(&BODY[..3]), gzip(&BODY[3..])].concat()),
+        encoded("deflate, gzip", gzip(deflate(BODY))),
+        encoded("gzip, ISO-8859-1", gzip(BODY)),
+        encoded("gzip", BODY),
+        encoded("application/json", BODY),
+        event(r#""data":{"id":7},"data_base64":null"#),
+        event(r#""data":null,"data_base64":"eyJpZCI6N30=""#),
+        event(r#""data_base64":"eyJpZCI6N30""#),
+        event(r#""datacontentencoding":"base64","data":"eyJpZCI6N30=""#),
+    ] {
+        assert_eq!(envelope.decode(), Ok(json!({"id": 7})), "{envelope:?}");
+        assert_eq!(
+            id(&envelope, IdFrom::Payload("/id"), None).as_deref(),
+            Ok("7")
+        );
+        let key = |pointer| envelope.ordering_key(OrderBy::Payload(pointer));
+        assert_eq!(key("/id").as_deref(), Some("7"));
+        assert_eq!(
+            key("/data/id").as_deref(),
+            envelope.is_structured_cloud_event().then_some("7")
+        );
+    }
+}
+
+#[test]
+fn text_in_an_event_is_never_read_as_a_document() {
+    for (media_type, body) in [("text/plain", "7"), ("a/b+JSON; v=1", r#""7""#)] {
+        let envelope = event(&format!(r#""datacontenttype":"{media_type}","data":"7""#));
+        assert_eq!(envelope.body().unwrap(), body.as_bytes());
+        assert_eq!(envelope.decode(), Ok(json!("7")));
+    }
+}
+
+#[test]
+fn a_message_without_a_body_is_none() {
+    for envelope in [
+        event(r#""type":"T""#),
+        event(r#""data":null"#),
+        encoded("gzip", ""),
+    ] {
+        assert_eq!(envelope.decode::<Option<Value>>(), Ok(None));
+        let problem = envelope.decode::<String>().unwrap_err().to_string();
+        assert!(problem.contains("`Option`"), "{problem}");
+        assert!(id(&envelope, IdFrom::Payload("/id"), None).is_err());
+    }
+}
+
+#[test]
+fn what_cannot_be_read_is_called_by_its_name() {
+    let utf_16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    let typed = |media_type| with(&[("content-type", media_type)]);
+    for (envelope, says) in [
+        (encoded("zstd", *b"\x28\xb5\x2f\xfd"), "`zstd`"),
+        (encoded("gzip", &gzip(BODY)[..22]), "cannot be inflated"),
+        (
+            encoded("gzip", gzip(vec![b' '; 1 << 16]).repeat(257)),
+            "16 MiB",
+        ),
+        (Envelope::new(gzip(BODY)), "gzip"),
+        (Envelope::new(utf_16(BODY)), "UTF-16"),
+        (Envelope::new(utf_16("\u{feff}7")), "UTF-16"),
+        (Envelope::new(&b"\"caf\xe9\""[..]), "character set"),
+        (event(r#""data":1,"data_base64":"Mg==""#), "both"),
+        (event(r#""data":1,"data":2"#), "duplicate field `data`"),
+        (event(r#""data_base64":"?""#), "Base64"),
+        (typed("application/cloudevents-batch+json"), "batch"),
+        (typed("application/cloudevents+avro"), "not JSON"),
+        (
+            typed("application/json").header("Content-Type", "application/cloudevents+json"),
+            "disagree",
+        ),
+    ] {
+        let problem = envelope.decode::<Value>().unwrap_err().to_string();
+        assert!(problem.contains(says), "{says}: {problem}");
+    }
+}
+
+#[test]
+fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
+    fn quoting<'de, D: serde::Deserializer<'de>>(value: D) -> Result<u8, D::Error> {
+        Err(serde::de::Error::custom(String::deserialize(value)?))
+    }
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    enum Message {
+        Number(u8),
+        Order {
+            amount: u8,
+        },
+        Empty {},
+        Own {
+            #[serde(deserialize_with = "quoting")]
+            card: u8,
+        },
+    }
+    for (payload, says) in [
+        (
+            r#"{"Number":"4111, expected 4111"}"#,
+            "invalid type: string, expected u8",
+        ),
+        (r#"{"Number":4111}"#, "invalid value, expected u8"),
+        (
+            r#"{"Number":4111.5}"#,
+            "invalid type: floating point, expected u8",
+        ),
+        (r#""4111""#, "unknown variant, expected one of `Number`"),
+        (
+            r#"{"Order":{"4111":1}}"#,
+            "unknown field, expected `amount`",
+        ),
+        (r#"{"Order":{}}"#, "missing field `amount`"),
+        (r#"{"Empty":{", expected 4111":1}}"#, "unknown field at"),
+        (
+            r#"{"Own":{"card":"4111, expected 4111"}}"#,
+            "its type refuses",
+        ),
+    ] {
+        let problem = Envelope::new(payload)
+            .decode::<Message>()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            problem.contains(says)
+                && problem.contains("line 1 column")
+                && !problem.contains("4111"),
+            "{problem}"
+        );
+    }
+    let stored = Envelope::from_document(r#"{"headers":"4111"}"#, "");
+    assert!(!format!("{stored:?}").contains("4111"), "{stored:?}");
+}
