@@ -84,46 +84,11 @@ impl Unpublished {
     }
 }
 
-/// A URL for messages and logs. Hides whatever could be a password, even if the URL is malformed.
-pub(super) fn without_password(url: &str) -> String {
-    let (scheme, rest) = match url.split_once("://") {
-        Some((scheme, rest)) if scheme.chars().all(|c| c.is_ascii_alphanumeric()) => (scheme, rest),
-        _ => ("", url),
-    };
-    if let Some((user, host)) = rest.rsplit_once('@') {
-        let user = user.split(':').next().unwrap_or_default();
-        return match scheme {
-            "" => format!("`***@{host}`"),
-            _ => format!("`{scheme}://{user}:***@{host}`"),
-        };
-    }
-    // `user:password` without a host looks like `host:port`.
-    let (_, after_colon) = rest.split_once(':').unwrap_or_default();
-    let port = after_colon.split(['/', '?']).next().unwrap_or_default();
-    if port.bytes().all(|byte| byte.is_ascii_digit()) {
-        format!("`{url}`")
-    } else {
-        "`***`".to_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_password_is_ever_shown() {
-        for (url, shown) in [
-            ("amqp://u:secret@h:1/v", "`amqp://u:***@h:1/v`"),
-            ("amqp://u:sec@ret/@h", "`amqp://u:***@h`"),
-            ("u:secret@h", "`***@h`"),
-            ("amqp://u:secret", "`***`"),
-            ("amqp:u:secret", "`***`"),
-            ("amqp://h:5672/v", "`amqp://h:5672/v`"),
-            ("amqp://h", "`amqp://h`"),
-            ("", "``"),
-        ] {
-            assert_eq!(without_password(url), shown);
-        }
-    }
+/// Limits a publish's wait for a connection: those before it try one after another.
+pub(super) async fn connected_within<C>(
+    limit: Duration,
+    connecting: impl Future<Output = Result<C, impl Into<BoxError>>>,
+) -> Result<C, Unpublished> {
+    let connected = tokio::time::timeout(limit, connecting).await;
+    Ok(connected.map_err(|_| format!("there was no connection within {limit:?}"))??)
 }

@@ -13,6 +13,8 @@
 // Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
 // `docs/adapters.md` to add one.
 mod common;
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
+mod endpoint;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod memory;
@@ -21,6 +23,8 @@ mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
+pub use endpoint::Endpoint;
 #[cfg(feature = "kafka")]
 #[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
 pub use kafka::{Kafka, KafkaPublisher, KafkaSource};

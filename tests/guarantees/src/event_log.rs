@@ -22,7 +22,7 @@ impl EventLog {
         let log = Self::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt()
-            .with_env_filter("warn,inbox_runtime=trace,inbox_core=trace")
+            .with_env_filter("warn,inbox_runtime=trace,inbox_core=trace,async_nats=debug")
             .with_ansi(false)
             .with_writer(move || writer.clone());
         (log, subscriber.set_default())

@@ -239,13 +239,13 @@ pub async fn close_connections(name: &str) {
     .await;
     for connection in connections_of(name).await {
         let escaped = connection.replace(' ', "%20").replace('>', "%3E");
-        management("DELETE", &format!("/api/connections/{escaped}")).await;
+        management("DELETE", &format!("/api/connections/{escaped}"), "").await;
     }
 }
 
 /// The server's own names of the connections that their client called `name`.
 async fn connections_of(name: &str) -> Vec<String> {
-    let listing = management("GET", "/api/connections").await;
+    let listing = management("GET", "/api/connections", "").await;
     let list: serde_json::Value = serde_json::from_str(&listing).expect("no list");
     list.as_array()
         .into_iter()
@@ -255,16 +255,30 @@ async fn connections_of(name: &str) -> Vec<String> {
         .collect()
 }
 
-/// One request to the management interface; its body.
-async fn management(method: &str, path: &str) -> String {
+/// Makes a user who may read all queues and write to what matches `write`, or changes that user's password.
+pub async fn put_user(name: &str, password: &str, write: &str) {
+    let user = serde_json::json!({"password": password, "tags": ""});
+    management("PUT", &format!("/api/users/{name}"), &user.to_string()).await;
+    let rights = serde_json::json!({"configure": "", "write": write, "read": ".*"});
+    management(
+        "PUT",
+        &format!("/api/permissions/%2f/{name}"),
+        &rights.to_string(),
+    )
+    .await;
+}
+
+/// One request to the management interface; the body of its answer.
+async fn management(method: &str, path: &str, body: &str) -> String {
     let url = environment("RABBITMQ_MANAGEMENT_URL");
     let rest = url.strip_prefix("http://").expect("not http");
     let (user, host) = rest.rsplit_once('@').expect("no user");
     let mut stream = TcpStream::connect(host).await.expect("no management");
     // 1.0: the body comes in one piece and ends with the connection.
     let request = format!(
-        "{method} {path} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Basic {}\r\n\r\n",
-        base64(user.as_bytes())
+        "{method} {path} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Basic {}\r\nContent-Length: {}\r\n\r\n{body}",
+        base64(user.as_bytes()),
+        body.len()
     );
     stream.write_all(request.as_bytes()).await.expect("closed");
     let mut answer = Vec::new();

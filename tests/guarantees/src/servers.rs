@@ -66,6 +66,13 @@ impl OwnServer {
         self.command("start");
     }
 
+    /// Kills it, and starts it again with another value of a variable that the script reads.
+    pub fn restart_with(&mut self, variable: &'static str, value: &'static str) {
+        self.crash();
+        self.settings = Some((variable, value));
+        self.again();
+    }
+
     /// Shuts it down in an orderly way.
     pub fn stop(&self) {
         self.command("stop");

@@ -1,18 +1,15 @@
 //! Kills a session from another connection: the server goes on with the statement of a client that is gone.
 
-use std::fmt;
-use std::sync::Arc;
-
-use sqlx::mysql::MySqlConnectOptions;
-use sqlx::{ConnectOptions as _, Connection as _, MySql};
+use sqlx::{ConnectOptions as _, Connection as _, MySql, MySqlPool};
 
 use crate::db::driver::{Query, run};
 use crate::db::session::INTERRUPT_LIMIT;
 
 /// How to find a session. Its id is not enough, because a restarted server gives it to somebody else.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct Interrupt {
-    pub(super) options: Arc<MySqlConnectOptions>,
+    /// For its current options: the password may have changed since the session began.
+    pub(super) pool: MySqlPool,
     /// A lock that the session holds during our transactions.
     pub(super) lock: String,
     /// Its id and the client's address, in case a handler has released all locks.
@@ -28,7 +25,7 @@ impl Interrupt {
     }
 
     async fn kill(self) -> sqlx::Result<()> {
-        let mut conn = self.options.connect().await?;
+        let mut conn = self.pool.connect_options().connect().await?;
         let (id, address) = &self.client;
         // An address without a port does not identify a client.
         let find = Query::<MySql>::new(format!(
@@ -41,14 +38,5 @@ impl Interrupt {
             run::<MySql>(&mut conn, format!("KILL CONNECTION {session}")).await?;
         }
         conn.close().await
-    }
-}
-
-// The options hold the password.
-impl fmt::Debug for Interrupt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Interrupt")
-            .field("lock", &self.lock)
-            .finish_non_exhaustive()
     }
 }

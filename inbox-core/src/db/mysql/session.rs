@@ -66,7 +66,7 @@ impl Sessions for MySql {
             is_clean: false,
             baseline,
             interrupt: Interrupt {
-                options: pool.connect_options(),
+                pool: pool.clone(),
                 lock: format!("inbox_{:016x}", fastrand::u64(..)),
                 client: (client.text(0)?, client.text(1)?),
                 process_list,

@@ -1,13 +1,13 @@
 //! librdkafka's callbacks: its log, and rebalances.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
-use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::types::RDKafkaRespErr;
 
 use crate::brokers::common::lock;
@@ -18,6 +18,8 @@ pub(super) type Client = BaseConsumer<Context>;
 pub(super) struct Context {
     rebalances: Mutex<Vec<Rebalance>>,
     is_closing: AtomicBool,
+    /// The client met an error that a new one, with the current endpoint, may not meet.
+    pub(super) is_stale: Arc<AtomicBool>,
 }
 
 /// librdkafka waits until each is answered with [`assign`] or [`unassign`].
@@ -58,6 +60,15 @@ impl ClientContext for Context {
 
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::warn!(%error, reason, "Kafka");
+        if let Some(
+            Code::Authentication
+            | Code::SaslAuthenticationFailed
+            | Code::SSL
+            | Code::AllBrokersDown,
+        ) = error.rdkafka_error_code()
+        {
+            self.is_stale.store(true, Ordering::Relaxed);
+        }
     }
 
     fn stats_raw(&self, statistics: &[u8]) {

@@ -10,7 +10,7 @@ use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::broker::{Kafka, refused};
+use super::broker::{brokers, refused, unreachable};
 use super::context::{Client, Context};
 use super::message::OrderedBy;
 use super::state::Shared;
@@ -19,7 +19,6 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The source's options, as the poller's thread needs them.
 pub(super) struct Options {
-    pub(super) cluster: Kafka,
     pub(super) config: ClientConfig,
     pub(super) topics: Vec<String>,
     pub(super) prefetch: NonZeroUsize,
@@ -46,7 +45,7 @@ impl Member {
         client.set_nonempty_callback(move || waking.wake_poller());
         let topics: Vec<&str> = options.topics.iter().map(String::as_str).collect();
         for topic in &topics {
-            check_topic(&options.cluster, &client, topic)?;
+            check_topic(&options.config, &client, topic)?;
         }
         client.subscribe(&topics).map_err(|error| {
             SourceError::new(format!(
@@ -127,16 +126,16 @@ impl Member {
         if let Err(error) = self.client.fetch_metadata(topic, Duration::from_secs(1)) {
             self.shared.lose(format!(
                 "no broker of Kafka at `{}` has answered for {timeout:?} ({error})",
-                self.options.cluster.brokers
+                brokers(&self.options.config)
             ));
         }
     }
 }
 
-fn check_topic(cluster: &Kafka, client: &Client, topic: &str) -> Result<(), SourceError> {
+fn check_topic(config: &ClientConfig, client: &Client, topic: &str) -> Result<(), SourceError> {
     let metadata = client
         .fetch_metadata(Some(topic), METADATA_TIMEOUT)
-        .map_err(|error| cluster.unreachable(client, &error))?;
+        .map_err(|error| unreachable(config, client, &error))?;
     let error = match metadata.topics().iter().find(|found| found.name() == topic) {
         Some(found) => found.error().map(Code::from),
         None => Some(Code::UnknownTopic),
@@ -145,7 +144,7 @@ fn check_topic(cluster: &Kafka, client: &Client, topic: &str) -> Result<(), Sour
         None => return Ok(()),
         Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => format!(
             "there is no topic `{topic}` at Kafka `{}`: create it, or correct its name in `Kafka::topic`",
-            cluster.brokers
+            brokers(config)
         ),
         Some(Code::TopicAuthorizationFailed) => format!(
             "the topic `{topic}` may not be read: give its user the permission READ for the topic and the group"

@@ -1,8 +1,9 @@
 //! Publishing to Kafka, with an idempotent producer and delivery reports.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use inbox_core::{BoxError, Envelope, PublishError, Publisher};
@@ -13,7 +14,10 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 use super::broker::{Kafka, Settings, is_on, refused};
 use super::context::Context;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, lock};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
+
+/// No client is replaced sooner, or an outage would make one for each message that waits.
+const SHORTEST_LIFE: Duration = Duration::from_secs(2);
 
 const DEFAULTS: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
@@ -28,7 +32,8 @@ const DEFAULTS: [(&str, &str); 4] = [
 ///
 /// The destination is a topic. A message is published once all in-sync replicas have it (`acks=all`); the producer is
 /// idempotent, so its own retries are stored once. A message without a report counts as not published, although it may
-/// have arrived. The publisher connects with its first message; clones share the client.
+/// have arrived. The publisher connects with its first message, and anew after its client was refused or cut off; clones
+/// share the client.
 ///
 /// [`Envelope::key`] is the record's key, which decides the partition as Kafka's own producers do. Id, type, content
 /// type and correlation id are headers: `message-id`, `message-type`, `content-type`, `correlation-id`.
@@ -37,7 +42,20 @@ pub struct KafkaPublisher {
     cluster: Kafka,
     settings: Settings,
     confirm_timeout: Duration,
-    producer: Arc<Mutex<Option<FutureProducer<Context>>>>,
+    producer: Arc<tokio::sync::Mutex<Option<Producer>>>,
+}
+
+#[derive(Clone)]
+struct Producer {
+    client: FutureProducer<Context>,
+    is_stale: Arc<AtomicBool>,
+    made: Instant,
+}
+
+impl Producer {
+    fn is_spent(&self) -> bool {
+        self.is_stale.load(Ordering::Relaxed) && self.made.elapsed() >= SHORTEST_LIFE
+    }
 }
 
 impl Kafka {
@@ -70,8 +88,12 @@ impl KafkaPublisher {
         self
     }
 
-    fn producer(&self) -> Result<FutureProducer<Context>, BoxError> {
-        let mut slot = lock(&self.producer);
+    async fn producer(&self) -> Result<Producer, BoxError> {
+        let mut slot = self.producer.lock().await;
+        if let Some(stale) = slot.take_if(|producer| producer.is_spent()) {
+            // Closing a client blocks.
+            tokio::task::spawn_blocking(|| drop(stale));
+        }
         if let Some(producer) = &*slot {
             return Ok(producer.clone());
         }
@@ -89,21 +111,29 @@ impl KafkaPublisher {
         let mut defaults = DEFAULTS.to_vec();
         defaults.push(("message.timeout.ms", &limit));
         let config = self.cluster.config(&defaults, &self.settings);
+        let config = self.cluster.locate(config).await?;
+        let context = Context::default();
+        let is_stale = Arc::clone(&context.is_stale);
         // Does not block: it connects in the background.
-        let producer = FutureProducer::from_config_and_context(&config, Context::default())
+        let client = FutureProducer::from_config_and_context(&config, context)
             .map_err(|error| refused(&error))?;
-        *slot = Some(producer.clone());
-        Ok(producer)
+        Ok(slot
+            .insert(Producer {
+                client,
+                is_stale,
+                made: Instant::now(),
+            })
+            .clone())
     }
 
     async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
-        let producer = self.producer()?;
+        let producer = connected_within(self.confirm_timeout, self.producer()).await?;
         let mut record = FutureRecord::to(destination)
             .payload(&envelope.payload[..])
             .headers(message::headers(envelope)?);
         record.key = envelope.key.as_deref();
         record.timestamp = envelope.published_at.and_then(message::timestamp);
-        let Err((error, _)) = producer.send(record, self.confirm_timeout).await else {
+        let Err((error, _)) = producer.client.send(record, self.confirm_timeout).await else {
             return Ok(());
         };
         Err(match error.rdkafka_error_code() {
@@ -121,7 +151,10 @@ impl KafkaPublisher {
                 tracing::warn!(destination, reason = %code, "the message is refused");
                 Unpublished::Refused
             }
-            _ => error.into(),
+            _ => {
+                producer.is_stale.store(true, Ordering::Relaxed);
+                error.into()
+            }
         })
     }
 
@@ -158,15 +191,19 @@ impl Publisher for KafkaPublisher {
 mod tests {
     use super::*;
 
-    #[test]
-    fn settings_that_lose_or_double_messages_are_refused() {
+    #[tokio::test]
+    async fn settings_that_lose_or_double_messages_are_refused() {
         for (name, value) in [
             ("enable.idempotence", "false"),
             ("acks", "1"),
             ("request.required.acks", "0"),
         ] {
             let publisher = Kafka::new("localhost:9092").publisher().set(name, value);
-            let problem = publisher.producer().err().map(|error| error.to_string());
+            let problem = publisher
+                .producer()
+                .await
+                .err()
+                .map(|error| error.to_string());
             assert!(
                 problem
                     .as_ref()

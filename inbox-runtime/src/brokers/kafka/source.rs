@@ -282,7 +282,7 @@ impl Source for KafkaSource {
     }
 
     fn problems(&self) -> Vec<String> {
-        let mut problems = self.cluster.problems();
+        let mut problems = self.cluster.problems(&self.settings);
         if self.topics.is_empty() {
             problems.push("the Kafka source has no topic: name one in `Kafka::topics`".to_owned());
         }
@@ -331,7 +331,9 @@ impl Source for KafkaSource {
             return Ok(Learned::new(capabilities));
         }
 
-        let topics = topic::describe(self.cluster.clone(), self.topics.clone()).await?;
+        let config = self.cluster.config(&[], &self.settings);
+        let config = self.cluster.locate(config).await?;
+        let topics = topic::describe(config, self.topics.clone()).await?;
         if self.replay_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
@@ -344,8 +346,7 @@ impl Source for KafkaSource {
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let options = Options {
-            cluster: self.cluster.clone(),
-            config: self.config(),
+            config: self.cluster.locate(self.config()).await?,
             topics: self.topics.clone(),
             prefetch,
             ordered_by: self.ordered_by,

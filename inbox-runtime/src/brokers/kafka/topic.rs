@@ -5,10 +5,11 @@ use std::time::Duration;
 use inbox_core::SourceError;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
+use rdkafka::config::ClientConfig;
 use rdkafka::consumer::BaseConsumer;
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::broker::{Kafka, Settings, refused};
+use super::broker::{refused, unreachable};
 
 /// Shorter than start-up waits, so that the cause of a time-out can still be reported.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,8 +24,12 @@ pub(super) struct Topics {
 /// Asks for the settings of topics.
 ///
 /// Runs on a blocking thread, because creating and closing a client blocks.
-pub(super) async fn describe(cluster: Kafka, names: Vec<String>) -> Result<Topics, SourceError> {
-    let config = cluster.config(&[], &Settings::default());
+pub(super) async fn describe(
+    mut config: ClientConfig,
+    names: Vec<String>,
+) -> Result<Topics, SourceError> {
+    // These clients are no members.
+    config.remove("group.id");
     let runtime = tokio::runtime::Handle::current();
     let describing = move || {
         let client: AdminClient<DefaultClientContext> = config
@@ -38,7 +43,7 @@ pub(super) async fn describe(cluster: Kafka, names: Vec<String>) -> Result<Topic
         let answers = runtime
             .block_on(client.describe_configs(&topics, &options))
             .map_err(|error| match config.create::<BaseConsumer>() {
-                Ok(other) => cluster.unreachable(&other, &error),
+                Ok(other) => unreachable(&config, &other, &error),
                 Err(error) => SourceError::new(refused(&error)),
             })?;
         let mut found = Topics::default();

@@ -4,11 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use async_nats::{ConnectErrorKind, ConnectOptions, ServerAddr};
-use inbox_core::SourceError;
+use inbox_core::{BoxError, SourceError};
 use percent_encoding::percent_decode_str;
 
 use super::connection::{Connection, LastError};
-use crate::brokers::common::without_password;
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,7 +33,7 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 /// ```
 #[derive(Clone)]
 pub struct Nats {
-    url: String,
+    pub(super) locator: Locator,
     user: Option<(String, String)>,
     token: Option<String>,
     connection_name: Option<String>,
@@ -48,8 +48,20 @@ impl Nats {
     /// source. What has a meaning in a URL is escaped in user and password (`%40` for `@`). A user without a password is
     /// taken for a token, as NATS has it. Of several servers, the first that has them says user and password for all.
     pub fn new(url: impl Into<String>) -> Self {
+        Self::at(Locator::Fixed(url.into()))
+    }
+
+    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
+    {
+        Self::at(Locator::provided(provider))
+    }
+
+    fn at(locator: Locator) -> Self {
         Self {
-            url: url.into(),
+            locator,
             user: None,
             token: None,
             connection_name: None,
@@ -87,7 +99,8 @@ impl Nats {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.addresses().err());
+        let urls = self.locator.fixed();
+        let mut problems = Vec::from_iter(urls.and_then(|urls| Self::addresses(urls).err()));
         if self.token.is_some() && self.user.is_some() {
             problems.push(
                 "NATS takes either a user or a token: leave `user` or `token` of `Nats` off"
@@ -104,11 +117,11 @@ impl Nats {
         problems
     }
 
-    fn addresses(&self) -> Result<Vec<ServerAddr>, String> {
+    fn addresses(urls: &str) -> Result<Vec<ServerAddr>, String> {
         const FORM: &str = "write it as `nats://user:password@host:port`";
         let address = |url: &str| {
             let wrong = |why: &str, remedy: &str| {
-                format!("the NATS url {} {why}: {remedy}", without_secret(url))
+                format!("the NATS url {} {why}: {remedy}", redacted(urls))
             };
             // The parser's error could contain the password.
             let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
@@ -128,7 +141,7 @@ impl Nats {
             }
             Ok(address)
         };
-        self.url.split(',').map(str::trim).map(address).collect()
+        urls.split(',').map(str::trim).map(address).collect()
     }
 
     fn credentials(&self, addresses: &[ServerAddr]) -> Option<Credentials> {
@@ -147,14 +160,11 @@ impl Nats {
         }
     }
 
-    fn shown(&self) -> String {
-        let urls = self.url.split(',').map(str::trim).map(without_secret);
-        urls.collect::<Vec<_>>().join(", ")
-    }
-
     /// Opens a connection that does not reconnect.
     pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
-        let addresses = self.addresses().map_err(SourceError::new)?;
+        let endpoint = self.locator.endpoint().await?;
+        let addresses = Self::addresses(&endpoint.address).map_err(SourceError::new)?;
+        let shown = redacted(&endpoint.address);
         let last_error = LastError::default();
         let mut options = ConnectOptions::new()
             .connection_timeout(CONNECT_TIMEOUT)
@@ -175,7 +185,10 @@ impl Nats {
             options = options.add_root_certificates("".into());
         }
         // The client itself does not look for them in the URL.
-        options = match self.credentials(&addresses) {
+        options = match endpoint
+            .credentials
+            .or_else(|| self.credentials(&addresses))
+        {
             Some(Credentials::User(user, password)) => options.user_and_password(user, password),
             Some(Credentials::Token(token)) => options.token(token),
             None => options,
@@ -183,19 +196,21 @@ impl Nats {
         if let Some(name) = &self.connection_name {
             options = options.name(name);
         }
+        let addresses: Vec<_> = addresses.into_iter().filter_map(without_login).collect();
         let client = options
             .connect(addresses)
             .await
-            .map_err(|error| SourceError::new(self.refusal(error.kind(), &error)))?;
+            .map_err(|error| SourceError::new(Self::refusal(&shown, error.kind(), &error)))?;
         // A silent reconnect would send stale acks and pull requests. With no server to go to, the client ends instead.
-        client.set_server_pool(NOWHERE).await.map_err(|error| {
-            SourceError::new(format!("NATS at {} was lost ({error})", self.shown()))
-        })?;
+        client
+            .set_server_pool(NOWHERE)
+            .await
+            .map_err(|error| SourceError::new(format!("NATS at {shown} was lost ({error})")))?;
         Ok(Connection::new(client, self.domain.as_deref(), last_error))
     }
 
     /// Explains a failed connect, with a remedy.
-    fn refusal(&self, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
+    fn refusal(shown: &str, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
         let remedy = match kind {
             ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
                 "check user and password, or the token, given to `Nats`"
@@ -206,40 +221,29 @@ impl Nats {
             ConnectErrorKind::Tls => {
                 "it wants encryption: switch the feature `nats-tls` of inbox-runtime on"
             }
-            _ => "check that the server runs, and host and port in the url given to `Nats::new`",
+            _ => {
+                "check that the server runs, and host and port in the url given to `Nats::new` or by the provider"
+            }
         };
-        format!(
-            "NATS at {} cannot be connected to ({error}): {remedy}",
-            self.shown()
-        )
+        format!("NATS at {shown} cannot be connected to ({error}): {remedy}")
     }
 }
 
 impl fmt::Debug for Nats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Nats")
-            .field("url", &self.shown())
+            .field("locator", &self.locator)
             .field("connection_name", &self.connection_name)
             .field("domain", &self.domain)
             .finish_non_exhaustive()
     }
 }
 
-/// Like [`without_password`], and also hides a token, which stands alone before the `@`.
-fn without_secret(url: &str) -> String {
-    let after_scheme = url.find("://").map_or(0, |at| at + 3);
-    match url[after_scheme..].rsplit_once('@') {
-        Some((token, place)) if !token.contains(':') => {
-            format!("`{}***@{place}`", &url[..after_scheme])
-        }
-        _ => without_password(url),
-    }
-}
-
-#[derive(PartialEq, Eq)]
-enum Credentials {
-    User(String, String),
-    Token(String),
+/// The client logs the addresses that it tries.
+fn without_login(address: ServerAddr) -> Option<ServerAddr> {
+    let mut url = address.into_inner();
+    url.set_password(None).and(url.set_username("")).ok()?;
+    ServerAddr::from_url(url).ok()
 }
 
 fn unescaped(part: &str) -> String {
@@ -264,7 +268,7 @@ mod tests {
             ("nats://u:secret@h:port", "cannot be parsed"),
             ("http://u:secret@h", "cannot be parsed"),
             ("ws://u:secret@h", "web sockets"),
-            ("nats://h,nats://u:secret@h:port", "`nats://u:***@h:port`"),
+            ("nats://h,nats://u:secret@h:port", "***@h:port`"),
         ] {
             let problems = Nats::new(url).problems();
             assert_eq!(problems.len(), 1, "{url}: {problems:?}");
@@ -291,10 +295,6 @@ mod tests {
             .token("secret");
         let shown = format!("{broker:?} {:?}", broker.consumer("S", "c"));
         assert!(!shown.contains("secret"), "{shown}");
-        assert_eq!(
-            broker.shown(),
-            "`nats://u:***@h:1`, `nats://***@g:1`, `***@f`"
-        );
         assert_eq!(broker.problems().len(), 1, "{:?}", broker.problems());
     }
 
@@ -316,7 +316,7 @@ mod tests {
             (Nats::new("nats://u:p@h").user("a", "@"), user("a", "@")),
             (Nats::new("nats://u:p@h").token("t"), token("t")),
         ] {
-            let addresses = broker.addresses().unwrap();
+            let addresses = Nats::addresses(broker.locator.fixed().unwrap()).unwrap();
             assert!(broker.credentials(&addresses) == expected, "{broker:?}");
         }
     }

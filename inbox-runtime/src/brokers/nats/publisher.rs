@@ -11,7 +11,7 @@ use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 use super::broker::Nats;
 use super::connection::{self, ApiError, Connection};
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
 
 /// Publishes to subjects of JetStream and waits until a stream has stored the message; made by [`Nats::publisher`].
 ///
@@ -64,7 +64,7 @@ impl JetStreamPublisher {
         if destination.contains(['*', '>']) {
             return Err("a subject to publish to has no wildcards: name the very subject".into());
         }
-        let connection = self.connection().await?;
+        let connection = connected_within(self.confirm_timeout, self.connection()).await?;
         let request = Request::new()
             .headers(headers)
             .payload(envelope.payload.clone())

@@ -1,9 +1,8 @@
 //! The address of a RabbitMQ server, and connecting to it.
 
-use std::fmt;
 use std::time::Duration;
 
-use inbox_core::SourceError;
+use inbox_core::{BoxError, SourceError};
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::{AMQPUriTcpExt, AsyncTcpStream, OwnedTLSConfig};
 use lapin::uri::AMQPUri;
@@ -11,7 +10,7 @@ use lapin::{Connection, ConnectionProperties, ErrorKind};
 
 use super::amqp::{is_soft, reason};
 use super::wire;
-use crate::brokers::common::without_password;
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
 
 /// How long a connection may take to be ready, unless the URL says otherwise (`connection_timeout`, in
 /// milliseconds).
@@ -32,9 +31,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// let orders = broker.queue("orders").declare(QueueKind::Quorum);
 /// let publisher = broker.publisher();
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct RabbitMq {
-    url: String,
+    pub(super) locator: Locator,
     heartbeat: Option<Duration>,
     connection_name: Option<String>,
 }
@@ -45,8 +44,20 @@ impl RabbitMq {
     /// Without a path the virtual host is `/`, which a path writes as `/%2f`. Nothing is parsed or connected
     /// here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the source.
     pub fn new(url: impl Into<String>) -> Self {
+        Self::at(Locator::Fixed(url.into()))
+    }
+
+    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
+    {
+        Self::at(Locator::provided(provider))
+    }
+
+    fn at(locator: Locator) -> Self {
         Self {
-            url: url.into(),
+            locator,
             heartbeat: None,
             connection_name: None,
         }
@@ -68,7 +79,8 @@ impl RabbitMq {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.address().err());
+        let url = self.locator.fixed();
+        let mut problems = Vec::from_iter(url.and_then(|url| self.address(url).err()));
         if let Some(interval) = self.heartbeat {
             let whole = interval.subsec_nanos() == 0;
             if !whole || !(1..=u64::from(u16::MAX)).contains(&interval.as_secs()) {
@@ -81,15 +93,11 @@ impl RabbitMq {
         problems
     }
 
-    fn address(&self) -> Result<AMQPUri, String> {
-        let wrong = |why: &str, remedy: &str| {
-            format!(
-                "the RabbitMQ url {} {why}: {remedy}",
-                without_password(&self.url)
-            )
-        };
+    fn address(&self, url: &str) -> Result<AMQPUri, String> {
+        let wrong =
+            |why: &str, remedy: &str| format!("the RabbitMQ url {} {why}: {remedy}", redacted(url));
         const FORM: &str = "write it as `amqp://user:password@host:port/vhost`";
-        let mut address: AMQPUri = self.url.parse().map_err(|problem: String| {
+        let mut address: AMQPUri = url.parse().map_err(|problem: String| {
             // This error contains the whole URL, with the password.
             if problem.starts_with("Invalid URL") {
                 wrong("cannot be parsed", FORM)
@@ -98,7 +106,7 @@ impl RabbitMq {
             }
         })?;
         // The parser takes a host that it does not understand for `localhost`.
-        let host = self.url.split("://").nth(1).unwrap_or_default();
+        let host = url.split("://").nth(1).unwrap_or_default();
         let host = host.split(['/', '?', '#']).next().unwrap_or_default();
         let host = host.rsplit('@').next().unwrap_or_default();
         if host.starts_with('[') {
@@ -123,8 +131,18 @@ impl RabbitMq {
     }
 
     pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
-        let address = self.address().map_err(SourceError::new)?;
-        let shown = without_password(&self.url);
+        let endpoint = self.locator.endpoint().await?;
+        let mut address = self.address(&endpoint.address).map_err(SourceError::new)?;
+        let login = &mut address.authority.userinfo;
+        match endpoint.credentials {
+            Some(Credentials::User(user, password)) => {
+                (login.username, login.password) = (user, password)
+            }
+            // The server takes the user from the token.
+            Some(Credentials::Token(token)) => login.password = token,
+            None => {}
+        }
+        let shown = redacted(&endpoint.address);
         let mut properties = ConnectionProperties::default();
         if let Some(name) = &self.connection_name {
             properties = properties.with_connection_name(name.as_str().into());
@@ -166,32 +184,24 @@ impl RabbitMq {
     }
 }
 
-impl fmt::Debug for RabbitMq {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RabbitMq")
-            .field("url", &without_password(&self.url))
-            .field("heartbeat", &self.heartbeat)
-            .field("connection_name", &self.connection_name)
-            .finish()
-    }
-}
-
 /// Explains a failed connect, with a remedy.
 fn refusal(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
     let why = reason(error);
     let remedy = match error.kind() {
         _ if is_soft(error, &AMQPSoftError::ACCESSREFUSED) => {
-            "check user and password in the url given to `RabbitMq::new`"
+            "check user and password in the url given to `RabbitMq::new` or by the provider"
         }
         ErrorKind::ProtocolError(error)
             if *error.kind() == AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) =>
         {
-            "check the virtual host in the url given to `RabbitMq::new`, and the user's permissions for it"
+            "check the virtual host in the url given to `RabbitMq::new` or by the provider, and the user's permissions for it"
         }
         _ if encrypted => {
             "check that the server speaks TLS on this port, and that a TLS feature of this crate is switched on"
         }
-        _ => "check that the server runs, and host and port in the url given to `RabbitMq::new`",
+        _ => {
+            "check that the server runs, and host and port in the url given to `RabbitMq::new` or by the provider"
+        }
     };
     format!("RabbitMQ at {shown} cannot be connected to ({why}): {remedy}")
 }
@@ -247,7 +257,14 @@ mod tests {
             let broker = RabbitMq::new("amqp://h").heartbeat(interval);
             assert_eq!(broker.problems().is_empty(), right, "{interval:?}");
         }
-        let broker = RabbitMq::new("amqp://h?heartbeat=30").heartbeat(Duration::from_secs(7));
-        assert_eq!(broker.address().unwrap().query.heartbeat, Some(7));
+        let broker = RabbitMq::new("amqp://h").heartbeat(Duration::from_secs(7));
+        assert_eq!(
+            broker
+                .address("amqp://h?heartbeat=30")
+                .unwrap()
+                .query
+                .heartbeat,
+            Some(7)
+        );
     }
 }

@@ -17,13 +17,13 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
 use inbox_runtime::testing::{Patience, Step};
 use inbox_runtime::{
-    Attempt, Condition, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor,
-    PublishError, RetryPolicy, State, Tx, Verdict, inbox_handler,
+    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, PublishError, RetryPolicy,
+    State, Tx, Verdict, inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;
 
-use super::scene::{Scene, recorded};
+use super::scene::{Scene, recorded, until_reported};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -455,20 +455,6 @@ fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
 }
 
 /// Waits until the monitor tells why the source is down, in these words.
-async fn until_reported(monitor: &Monitor, words: &[&str]) {
-    let mut told = String::new();
-    for _ in 0..3000 {
-        if let Condition::Down { error, .. } = &monitor.health().sources[0].1 {
-            told.clone_from(error);
-            if words.iter().all(|word| told.contains(word)) {
-                return;
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("not told within a minute: {words:?}, but {told}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting() {
     let sandbox = Postgres::fresh(6).await;

@@ -1,11 +1,16 @@
-//! What the handlers of the NATS and RabbitMQ tests share with their test.
+//! What the tests of several brokers share.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use inbox_guarantees::recorded::{Record, Recorded};
-use inbox_runtime::{InboxBuilder, InboxDatabase, Source};
+use inbox_guarantees::{OrderPlaced, Running, Sandbox, bill, eventually};
+use inbox_runtime::{
+    Condition, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Source, Tx,
+    inbox_handler,
+};
+use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 
 /// What the handler saw and how it is to behave, by the message's id.
@@ -55,4 +60,47 @@ pub(super) fn recorded<Db: InboxDatabase>(
     let (source, record) = Recorded::new(source);
     let builder = builder.source("orders", source).state(scene.clone());
     (builder, record)
+}
+
+#[inbox_handler(consumer = "billing", max_attempts = 4)]
+async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+/// An inbox that bills every message, for tests in which the database plays no part.
+pub(super) fn billing(sandbox: &Sandbox<Sqlite>, source: impl Source) -> InboxBuilder<Sqlite> {
+    Inbox::builder(sandbox.pool.clone())
+        .source("orders", source)
+        .register(charge::handler())
+}
+
+pub(super) async fn start(sandbox: &Sandbox<Sqlite>, source: impl Source) -> (Running, Monitor) {
+    let inbox = billing(sandbox, source).build().await.unwrap();
+    let monitor = inbox.monitor();
+    (Running::start(inbox), monitor)
+}
+
+pub(super) async fn until_billed(sandbox: &Sandbox<Sqlite>, id: &str) {
+    eventually(id, || async { sandbox.ledger_rows(id).await > 0 }).await;
+    sandbox.assert_stored_once(id).await;
+}
+
+/// Waits until the first source is down with a reason that has these words.
+pub(super) async fn until_reported(monitor: &Monitor, words: &[&str]) -> String {
+    let mut told = String::new();
+    for _ in 0..3000 {
+        if let Condition::Down { error, .. } = &monitor.health().sources[0].1 {
+            told.clone_from(error);
+            if words.iter().all(|word| told.contains(word)) {
+                return told;
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("not told within a minute: {words:?}, but {told}");
 }

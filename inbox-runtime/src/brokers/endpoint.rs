@@ -1,0 +1,232 @@
+//! Where a broker is and how to log in there: given once, or anew for each connection.
+
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use inbox_core::{BoxError, SourceError};
+
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Address and credentials for one connection to a broker, as the application's *provider* answers them.
+///
+/// A provider is the async function given to `from_provider` of `RabbitMq`, `Nats` or `Kafka`. It is called for each new
+/// connection of a source or a publisher, so a changed password or address needs no restart. Connections that work are left
+/// alone.
+///
+/// A provider that fails, panics or takes more than 10 seconds is like a broker that is away: the source is down and tries
+/// again, a publish fails. Its error goes into the log and the health report, so keep secrets out of it. During an outage it
+/// is called every few seconds, also by several sources at once: cache what is expensive.
+///
+/// `Debug` shows no password and no token.
+#[derive(Clone)]
+pub struct Endpoint {
+    pub(super) address: String,
+    pub(super) credentials: Option<Credentials>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Credentials {
+    User(String, String),
+    Token(String),
+}
+
+impl Endpoint {
+    /// The broker at `address`, written as for the broker's `new`.
+    pub fn new(address: impl Into<String>) -> Self {
+        Self {
+            address: address.into(),
+            credentials: None,
+        }
+    }
+
+    /// User and password, without escaping. They override credentials given in any other way.
+    #[must_use]
+    pub fn user(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
+        self.credentials = Some(Credentials::User(user.into(), password.into()));
+        self
+    }
+
+    /// A token instead of user and password: that of a NATS server, or an OAuth 2 token for RabbitMQ. Kafka refuses it.
+    #[must_use]
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.credentials = Some(Credentials::Token(token.into()));
+        self
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint")
+            .field("address", &redacted(&self.address))
+            .finish_non_exhaustive()
+    }
+}
+
+type Provider = dyn Fn() -> BoxFuture<'static, Result<Endpoint, BoxError>> + Send + Sync;
+
+/// Where the endpoint of the next connection comes from.
+#[derive(Clone)]
+pub(super) enum Locator {
+    Fixed(String),
+    Provided(Arc<Provider>),
+}
+
+impl Locator {
+    pub(super) fn provided<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
+    {
+        Self::Provided(Arc::new(move || provider().boxed()))
+    }
+
+    /// The address, if it can be checked before the first connection.
+    pub(super) fn fixed(&self) -> Option<&str> {
+        match self {
+            Self::Fixed(address) => Some(address),
+            Self::Provided(_) => None,
+        }
+    }
+
+    pub(super) async fn endpoint(&self) -> Result<Endpoint, SourceError> {
+        let provider = match self {
+            Self::Fixed(address) => return Ok(Endpoint::new(address)),
+            Self::Provided(provider) => provider,
+        };
+        let asking = AssertUnwindSafe(async { provider().await })
+            .catch_unwind()
+            .unwrap_or_else(|_| Err("it panicked".into()));
+        tokio::time::timeout(PROVIDER_TIMEOUT, asking)
+            .await
+            .unwrap_or_else(
+                |_| Err(format!("it did not answer within {PROVIDER_TIMEOUT:?}").into()),
+            )
+            .map_err(|error| {
+                SourceError::caused(
+                    "the function given to `from_provider` gave no endpoint",
+                    error,
+                )
+            })
+    }
+}
+
+/// Alike for equal addresses, and for clones of one provider.
+impl Hash for Locator {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        match self {
+            Self::Fixed(address) => address.hash(state),
+            Self::Provided(provider) => Arc::as_ptr(provider).addr().hash(state),
+        }
+    }
+}
+
+impl fmt::Debug for Locator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(address) => f.write_str(&redacted(address)),
+            Self::Provided(_) => f.write_str("Provided"),
+        }
+    }
+}
+
+/// An address, or a list of them, for messages and logs. Hides whatever could be a secret, even if it is malformed.
+///
+/// A password may contain any separator, so all up to the last `@` counts as one.
+pub(super) fn redacted(address: &str) -> String {
+    let (scheme, rest) = split_scheme(address);
+    let (login, places) = match rest.rsplit_once('@') {
+        None => (String::new(), rest),
+        Some((login, places)) => match login.split_once(':') {
+            Some((user, _)) if !scheme.is_empty() && !user.contains('@') => {
+                (format!("{user}:***@"), places)
+            }
+            // What stands alone before the `@` can be a token.
+            _ => ("***@".to_owned(), places),
+        },
+    };
+    let places = places.split('?').next().unwrap_or_default();
+    // `user:password` without a host looks like `host:port`.
+    if login.is_empty() && !places.split(',').all(has_plausible_port) {
+        return "`***`".to_owned();
+    }
+    format!("`{scheme}{login}{places}`")
+}
+
+/// The scheme with its `://`, if there is one, and the rest.
+fn split_scheme(url: &str) -> (&str, &str) {
+    match url.split_once("://") {
+        Some((scheme, _))
+            if scheme
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || c == '_') =>
+        {
+            url.split_at(scheme.len() + 3)
+        }
+        _ => ("", url),
+    }
+}
+
+fn has_plausible_port(url: &str) -> bool {
+    let (_, place) = split_scheme(url.trim());
+    let ipv6 = place
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']'));
+    let place = ipv6.map_or(place, |(_, rest)| rest);
+    let (_, port) = place.split_once(':').unwrap_or_default();
+    port.chars()
+        .take_while(|c| *c != '/')
+        .all(|c| c.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_core::FailureText;
+
+    use super::*;
+
+    #[test]
+    fn no_secret_is_ever_shown() {
+        for (address, shown) in [
+            ("amqp://u:secret@h:1/v", "`amqp://u:***@h:1/v`"),
+            ("amqp://u:sec@ret/@h", "`amqp://u:***@h`"),
+            ("amqp://h?password=secret", "`amqp://h`"),
+            ("nats://secret@h", "`nats://***@h`"),
+            ("nats://u:a,secret,b@h", "`nats://u:***@h`"),
+            ("nats://secret@h:1,nats://secret@g:1", "`nats://***@g:1`"),
+            ("u:secret@h", "`***@h`"),
+            ("amqp://u:secret", "`***`"),
+            ("amqp:u:secret", "`***`"),
+            ("amqp://h:5672/v", "`amqp://h:5672/v`"),
+            (
+                "a:1, SASL_SSL://b:2,[::1]:3",
+                "`a:1, SASL_SSL://b:2,[::1]:3`",
+            ),
+            ("", "``"),
+        ] {
+            assert_eq!(redacted(address), shown);
+            let endpoint = Endpoint::new(address).token("secret");
+            assert!(!format!("{endpoint:?}").contains("secret"), "{address}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_provider_that_fails_hangs_or_panics_is_an_error() {
+        for (locator, says) in [
+            (
+                Locator::provided(|| async { Err("sealed".into()) }),
+                "sealed",
+            ),
+            (Locator::provided(std::future::pending), "within 10s"),
+            (
+                Locator::provided(|| async { panic!("no vault") }),
+                "panicked",
+            ),
+        ] {
+            let error = FailureText::of_error(&locator.endpoint().await.unwrap_err());
+            assert!(error.as_str().contains(says), "{error:?}");
+        }
+    }
+}
