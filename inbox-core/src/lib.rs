@@ -30,7 +30,7 @@ mod tx;
 
 pub use broker::{
     Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, PublishError, Publisher,
-    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 #[doc(hidden)]
 pub use db::ClosedUnlessDone;

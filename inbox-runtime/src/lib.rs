@@ -89,9 +89,9 @@ pub use inbox_core::{
     FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
     HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey, InboxDatabase, Incoming,
     Isolation, Learned, Message, MessageId, Messages, MigrationError, Needs, OrderBy, PublishError,
-    Publisher, Requirements, RetryDelays, SameDatabase, Savepoint, Settle, SettleError,
-    SettleToken, SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx,
-    UnreadablePayload, Verdict,
+    Publisher, Requirements, Reservation, RetryDelays, SameDatabase, Savepoint, Settle,
+    SettleError, SettleToken, SharedState, SingleMessage, Source, SourceError, State, StateMap,
+    Tables, Tx, UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

@@ -3,11 +3,13 @@
 mod capabilities;
 mod delivery;
 mod publisher;
+mod reservation;
 mod settle;
 mod source;
 
 pub use capabilities::{Capabilities, Learned, Needs};
 pub use delivery::Delivery;
 pub use publisher::{PublishError, Publisher};
+pub use reservation::Reservation;
 pub use settle::{Settle, SettleError, SettleToken, Verdict};
 pub use source::{Assignment, Deliveries, Source, SourceError};

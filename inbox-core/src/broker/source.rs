@@ -8,6 +8,7 @@ use async_trait::async_trait;
 
 use super::capabilities::{Capabilities, Learned, Needs};
 use super::delivery::Delivery;
+use super::reservation::Reservation;
 use super::settle::Settle;
 use crate::error::BoxError;
 use crate::message::IdSource;
@@ -64,6 +65,9 @@ use crate::message::IdSource;
 /// run one after another within the process. It ends with a failure: a message that waits for its next attempt lets
 /// the next one of its key pass, and a hand-back changes the order at most brokers. The adapter orders nothing by itself.
 ///
+/// **What a server writes itself is no message.** The adapter settles markers of deletions and transactions, and delivers
+/// none of them.
+///
 /// **Bytes stay bytes.** The payload is what the producer sent, an empty one included. An id that is missing stays missing:
 /// no delivery tag, position or broker-made id takes its place unless the user asked for it. What the client library cannot
 /// carry becomes an id that is refused, never another one.
@@ -85,6 +89,11 @@ pub trait Source: Send + Sync + 'static {
 
     /// What is wrong with the configuration, each finding naming the value and the remedy. Connects nowhere.
     fn problems(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// What no other source of the inbox may use; nothing by default. Connects nowhere.
+    fn reservations(&self) -> Vec<Reservation> {
         Vec::new()
     }
 

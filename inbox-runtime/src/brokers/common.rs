@@ -4,11 +4,12 @@
     allow(dead_code)
 )]
 
+use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Headers, PublishError, SettleToken, Verdict};
+use inbox_core::{BoxError, Headers, PublishError, Reservation, SettleToken, Verdict};
 
 /// How long a publisher waits for the broker's confirmation, by default.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +34,14 @@ pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
     let first = values.next()?;
     let text = std::str::from_utf8(first).ok()?;
     values.all(|other| other == first).then(|| text.to_owned())
+}
+
+/// Reserves what gives each message to one of its readers only.
+pub(super) fn sole_reader(broker: impl Hash, of: &str) -> Reservation {
+    let description = format!(
+        "{of}, so each would get only some of its messages: keep one source, to which any number of handlers can listen"
+    );
+    Reservation::new(broker, description)
 }
 
 /// The methods `id_from` and `id_header` of a source that has a field `id_sources`.

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Settle,
-    SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reservation,
+    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
 use crate::observe::Step;
@@ -199,6 +199,10 @@ impl<S: Source> Source for Recorded<S> {
 
     fn id_sources(&self) -> Vec<IdSource> {
         self.source.id_sources()
+    }
+
+    fn reservations(&self) -> Vec<Reservation> {
+        self.source.reservations()
     }
 
     fn problems(&self) -> Vec<String> {

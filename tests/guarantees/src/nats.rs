@@ -229,16 +229,22 @@ impl TestStream {
         panic!("the server has gone");
     }
 
+    /// How many records the stream has ever stored.
+    pub async fn last_sequence(&self) -> u64 {
+        let verb = format!("STREAM.INFO.{}", self.name);
+        let stream = self.ask(&verb, &json!({})).await;
+        stream["state"]["last_seq"].as_u64().unwrap_or_default()
+    }
+
     /// What is to be seen of the consumer now.
     pub async fn seen(&self) -> Seen {
         // Not `num_pending`: the server counts a new message there a moment after it has stored it.
-        let verb = format!("STREAM.INFO.{}", self.name);
-        let stored = self.ask(&verb, &json!({})).await["state"]["last_seq"].as_u64();
+        let stored = self.last_sequence().await;
         let consumer = self.consumer().await;
         let number = |value: &Value| value.as_u64().unwrap_or_default();
         let delivered = number(&consumer["delivered"]["stream_seq"]);
         Seen {
-            pending: stored.unwrap_or_default().saturating_sub(delivered),
+            pending: stored.saturating_sub(delivered),
             unacked: number(&consumer["num_ack_pending"]),
             waiting: number(&consumer["num_waiting"]),
         }

@@ -121,7 +121,8 @@ impl Kafka {
             .iter()
             .rev()
             .chain(self.settings.0.iter().rev())
-            .find(|(name, _)| names.contains(&name.as_str()))
+            // librdkafka also takes the settings of topics with this prefix.
+            .find(|(name, _)| names.contains(&name.strip_prefix("topic.").unwrap_or(name)))
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 

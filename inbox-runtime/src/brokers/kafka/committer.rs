@@ -39,7 +39,9 @@ impl Committer {
             .name("inbox-kafka-commit".to_owned())
             .spawn(move || {
                 for offsets in requested {
-                    let _ = respond.send(client.commit(&offsets, CommitMode::Sync));
+                    shared.lose_on_panic(|| {
+                        drop(respond.send(client.commit(&offsets, CommitMode::Sync)))
+                    });
                     shared.wake_poller();
                 }
             })?;

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use inbox_core::SourceError;
@@ -14,6 +14,7 @@ use super::broker::{brokers, refused, unreachable};
 use super::context::{Client, Context};
 use super::message::OrderedBy;
 use super::state::Shared;
+use crate::brokers::common::lock;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,6 +28,22 @@ pub(super) struct Options {
     pub(super) skips_null_bodies: bool,
     pub(super) revoke_timeout: Duration,
     pub(super) session_timeout: Duration,
+    pub(super) fencing: Fencing,
+}
+
+/// Until when, and why, a source stays out of its group after another member took its `group.instance.id`.
+///
+/// Joining at once would throw the other one out, and both would look healthy while neither gets anywhere.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Fencing(Arc<Mutex<Option<(Instant, String)>>>);
+
+impl Fencing {
+    pub(super) fn check(&self) -> Result<(), SourceError> {
+        match &*lock(&self.0) {
+            Some((until, why)) if Instant::now() < *until => Err(SourceError::new(why)),
+            _ => Ok(()),
+        }
+    }
 }
 
 pub(super) struct Member {
@@ -68,7 +85,11 @@ impl Member {
             KafkaError::MessageConsumption(code) => (*code, false),
             _ => return tracing::warn!(%error, "Kafka"),
         };
+        // The event of a fatal error does not always say which.
+        let fatal = self.client.client().fatal_error();
+        let (code, is_fatal) = fatal.map_or((code, is_fatal), |(code, _)| (code, true));
         let remedy = match code {
+            Code::FencedInstanceId | Code::UnreleasedInstanceId => return self.on_fenced(),
             Code::AllBrokersDown => {
                 let since = self.outage_since.get().unwrap_or_else(Instant::now);
                 return self.outage_since.set(Some(since));
@@ -107,6 +128,23 @@ impl Member {
             "lost the Kafka topics {:?} ({code}): {remedy}",
             self.options.topics
         ));
+    }
+
+    fn on_fenced(&self) {
+        let Options {
+            config,
+            fencing,
+            session_timeout,
+            ..
+        } = &self.options;
+        let why = format!(
+            "another member of the Kafka group `{}` has the `group.instance.id` `{}` too: give each source of each \
+             process its own",
+            config.get("group.id").unwrap_or_default(),
+            config.get("group.instance.id").unwrap_or_default(),
+        );
+        *lock(&fencing.0) = Some((Instant::now() + *session_timeout, why.clone()));
+        self.shared.lose(why);
     }
 
     /// A broker has answered.

@@ -56,6 +56,13 @@ impl Poller {
     }
 
     pub(super) fn run(mut self) {
+        let shared = Arc::clone(&self.member.shared);
+        // Apart, because a client that is dropped in the middle of a rebalance hangs.
+        shared.lose_on_panic(|| self.serve());
+        shared.lose_on_panic(|| self.close());
+    }
+
+    fn serve(&mut self) {
         loop {
             let mut is_busy = self.poll();
             self.committer.receive(&self.member);
@@ -66,7 +73,7 @@ impl Poller {
             self.finish_revocation();
             self.member.check_outage();
             if self.is_done() {
-                return self.close();
+                return;
             }
             if !is_busy {
                 self.sleep();

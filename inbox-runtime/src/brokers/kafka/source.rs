@@ -5,14 +5,16 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, IdSource, Learned, Needs, Source, SourceError};
+use inbox_core::{
+    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+};
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, is_on, refused};
-use super::member::Options;
+use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy, TYPE};
 use super::{assignment, topic};
-use crate::brokers::common::id_options;
+use crate::brokers::common::{id_options, sole_reader};
 
 const LONGEST_TOPIC: usize = 249;
 
@@ -38,7 +40,8 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// Topics of a Kafka cluster as a source of messages; made by [`Kafka::topic`].
 ///
 /// Each time it is opened, it joins its consumer group as a new member. Of each partition it commits only the
-/// contiguous prefix of records that are done.
+/// contiguous prefix of records that are done. It reads at most 10,000 records (or the prefetch, if that is more) from the
+/// first one that is not done; then that partition waits.
 ///
 /// # What becomes of a record
 ///
@@ -84,6 +87,9 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// the group evicted this member, is not committed. The default `partition.assignment.strategy` is
 /// `cooperative-sticky`; all members of a group need the same.
 ///
+/// A `group.instance.id` must be unique in its group. When another process takes it, the source is down with that reason
+/// for the time of `session.timeout.ms`, and then joins again.
+///
 /// # Outages
 ///
 /// librdkafka connects again by itself, and what is unsettled stays valid while the group keeps the member. When no
@@ -100,6 +106,7 @@ pub struct KafkaSource {
     revoke_timeout: Duration,
     largest_payload: Option<u64>,
     replay_window: Option<Duration>,
+    fencing: Fencing,
 }
 
 impl Kafka {
@@ -125,6 +132,7 @@ impl Kafka {
             revoke_timeout: REVOKE_TIMEOUT,
             largest_payload: None,
             replay_window: None,
+            fencing: Fencing::default(),
         }
     }
 }
@@ -140,6 +148,8 @@ impl KafkaSource {
     #[must_use]
     pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.set(name, value);
+        // No longer the member that it was cloned from.
+        self.fencing = Fencing::default();
         self
     }
 
@@ -238,13 +248,21 @@ impl KafkaSource {
             }
         }
         if let Some((name, value)) = self.setting(&["auto.offset.reset"])
-            && ["latest", "largest", "end"].contains(&value)
+            && ["latest", "largest", "end"].contains(&&*value.trim().to_ascii_lowercase())
         {
             problems.push(format!(
                 "the Kafka setting `{name}` is `{value}`, which skips records whenever the group has no offset, also \
                  after it expired: remove it (the inbox knows what it has processed). A new group that shall begin at \
                  the end gets its offsets before the first start, with `kafka-consumer-groups --reset-offsets \
                  --to-latest`"
+            ));
+        }
+        if let Some((name, value)) = self.setting(&["isolation.level"])
+            && value.trim().eq_ignore_ascii_case("read_uncommitted")
+        {
+            problems.push(format!(
+                "the Kafka setting `{name}` is `{value}`, with which records of aborted transactions would be \
+                 processed: remove it"
             ));
         }
         if let Some((name, value)) = self.setting(&["max.poll.interval.ms"])
@@ -279,6 +297,25 @@ impl Source for KafkaSource {
 
     fn id_sources(&self) -> Vec<IdSource> {
         self.id_sources.clone()
+    }
+
+    fn reservations(&self) -> Vec<Reservation> {
+        let cluster = &self.cluster.locator;
+        let (_, group) = self.setting(&["group.id"]).unwrap_or_default();
+        let topics = self.topics.iter().map(|topic| {
+            sole_reader(
+                cluster,
+                &format!("the Kafka topic `{topic}` in the group `{group}`"),
+            )
+        });
+        let instance = self.setting(&["group.instance.id"]).map(|(name, id)| {
+            let description = format!(
+                "the Kafka `{name}` `{id}` in the group `{group}`, so they would throw each other out for ever: `set` \
+                 another one on each source, or read all topics with one (`Kafka::topics`)"
+            );
+Reservation::new(cluster, description)
+});
+        topics.chain(instance).collect()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -345,7 +382,9 @@ impl Source for KafkaSource {
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
+        self.fencing.check()?;
         let options = Options {
+            fencing: self.fencing.clone(),
             config: self.cluster.locate(self.config()).await?,
             topics: self.topics.clone(),
             prefetch,
@@ -360,95 +399,4 @@ impl Source for KafkaSource {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn source() -> KafkaSource {
-        Kafka::new("localhost:9092")
-            .topic("orders")
-            .group("billing")
-    }
-
-    #[test]
-    fn a_source_says_what_kafka_can_do() {
-        let capabilities = source().capabilities();
-        assert_eq!(capabilities.longest_delay, None);
-        assert_eq!(capabilities.settle_window, None);
-        assert!(!capabilities.counts_hand_backs);
-        assert!(capabilities.orders_by_key);
-    }
-
-    #[test]
-    fn wrong_settings_are_named_with_their_remedy() {
-        let cluster = || Kafka::new("localhost:9092");
-        for (source, says) in [
-            (cluster().topic("orders"), "`.group(\"..\")`"),
-            (cluster().topic("orders").group(""), "group.id"),
-            (cluster().topic("").group("billing"), "Kafka::topic"),
-            (cluster().topic("^orders.*").group("billing"), "`^orders.*`"),
-            (cluster().topics(["a", "a"]).group("billing"), "twice"),
-            (
-                Kafka::new("nowhere").topic("orders").group("billing"),
-                "`nowhere`",
-            ),
-            (
-                source().set("enable.auto.commit", "true"),
-                "`enable.auto.commit` is `true`",
-            ),
-            (
-                source().set("auto.commit.enable", "true"),
-                "`auto.commit.enable` is `true`",
-            ),
-            (
-                source().set("enable.auto.offset.store", "true"),
-                "`enable.auto.offset.store` is `true`",
-            ),
-            (
-                source().set("auto.offset.reset", "latest"),
-                "`auto.offset.reset` is `latest`",
-            ),
-            (
-                source().set("max.poll.interval.ms", "4999"),
-                "`max.poll.interval.ms` is 4999",
-            ),
-            (
-                source().set("sesion.timeout.ms", "6000"),
-                "`sesion.timeout.ms`",
-            ),
-            (
-                source().set("session.timeout.ms", "soon"),
-                "`session.timeout.ms` = `soon`",
-            ),
-            (source().revoke_timeout(Duration::ZERO), "revoke_timeout"),
-        ] {
-            let problems = source.problems();
-            assert_eq!(problems.len(), 1, "{says}: {problems:?}");
-            assert!(problems[0].contains(says), "{says}: {problems:?}");
-        }
-        let on_the_cluster = cluster()
-            .set("enable.auto.commit", "true")
-            .topic("orders")
-            .group("billing");
-        assert_eq!(on_the_cluster.problems().len(), 1);
-    }
-
-    #[test]
-    fn settings_that_agree_with_ours_are_no_problem() {
-        let source = source()
-            .set("enable.auto.commit", "false")
-            .set("auto.offset.reset", "earliest")
-            .set("max.poll.interval.ms", "6000")
-            .set("session.timeout.ms", "6000")
-            .set("partition.assignment.strategy", "range");
-        assert_eq!(source.problems(), Vec::<String>::new());
-    }
-
-    #[test]
-    fn a_feature_that_is_not_built_in_is_named() {
-        if cfg!(feature = "kafka-ssl") {
-            return;
-        }
-        let problems = source().set("security.protocol", "ssl").problems();
-        assert!(problems[0].contains("kafka-ssl"), "{problems:?}");
-    }
-}
+mod tests;

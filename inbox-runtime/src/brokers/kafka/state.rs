@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroUsize;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 
@@ -97,6 +98,14 @@ impl Shared {
         state.unsettled.clear();
         state.ready.clear();
         self.notify();
+    }
+
+    /// Runs the work of a thread, whose death nobody would notice otherwise.
+    pub(super) fn lose_on_panic(&self, work: impl FnOnce()) {
+        if catch_unwind(AssertUnwindSafe(work)).is_err() {
+            self.lose("a thread of the Kafka consumer panicked".to_owned());
+            self.close();
+        }
     }
 
     pub(super) fn close(&self) {
@@ -208,5 +217,21 @@ impl State {
         self.windows
             .get(&id)
             .is_none_or(|window| window.is_settled(offset))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_of_a_thread_loses_the_assignment() {
+        let shared = Shared::new(std::thread::current());
+        shared.lose_on_panic(|| {
+            let _poisoned = shared.lock();
+            panic!("a bug");
+        });
+        let state = shared.lock();
+        assert!(state.lost.is_some() && state.is_closed);
     }
 }

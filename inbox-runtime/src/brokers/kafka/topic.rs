@@ -78,6 +78,12 @@ impl Topics {
             let milliseconds = value(setting)?.parse::<i64>().ok()?;
             Some(u64::try_from(milliseconds).map_or(Duration::MAX, Duration::from_millis))
         };
+        if value("unclean.leader.election.enable") == Some("true") {
+            tracing::warn!(
+                topic = name,
+                "a fail-over can lose records before they are processed: switch `unclean.leader.election.enable` off"
+            );
+        }
         // A compacted topic keeps the last record of each key for ever.
         let is_compacted = value("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
         let retention = if is_compacted {

@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use inbox_core::Verdict;
 
+/// The most records from the first one that is not done. They take memory, and all come again after a crash.
+const LONGEST: i64 = 10_000;
+
 /// What is committed for a partition: the offset, and `started` in its metadata.
 ///
 /// A record is delivered only after a checkpoint has covered it. So after a crash the next owner knows which records
@@ -127,9 +130,14 @@ impl Window {
         self.records.front().map(|(offset, _)| *offset)
     }
 
-    /// Whether a checkpoint covers this record. If not, the next one will.
+    /// Whether the window has room for this record and a checkpoint covers it. If only that is missing, the next one will.
     pub(super) fn may_start(&mut self, offset: i64) -> bool {
         self.first.get_or_insert(offset);
+        if self.records.len() as i64 >= LONGEST.max(self.prefetch) && self.next <= Some(offset) {
+            // What the window waits for may be gone from the log.
+            self.read_to(offset);
+            return false;
+        }
         let may_start = self
             .committed
             .is_some_and(|checkpoint| offset < checkpoint.started);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use async_nats::{Message, StatusCode, Subject, Subscriber};
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, StreamExt as _};
-use inbox_core::{Assignment, Deliveries, Delivery, SourceError};
+use inbox_core::{Assignment, Deliveries, Delivery, SourceError, Verdict};
 use serde_json::json;
 
 use super::declaration::nanoseconds;
@@ -166,6 +166,17 @@ async fn pull(session: &Session, inbox: &str) -> Result<bool, String> {
     Ok(true)
 }
 
+/// Whether a record only says that others were removed: by the server (ADR-43), or from a key-value bucket (ADR-8).
+///
+/// With a payload or an id it is a producer's message, whatever headers were copied to it.
+fn is_marker(record: &Message) -> bool {
+    let header = |name: &str| Some(record.headers.as_ref()?.get(name)?.as_str());
+    record.payload.is_empty()
+        && header(message::MESSAGE_ID).is_none()
+        && (header("Nats-Marker-Reason").is_some()
+            || matches!(header("KV-Operation"), Some("DEL" | "PURGE")))
+}
+
 impl JetStreamDeliveries {
     async fn receive(&mut self) -> Result<Option<Delivery>, String> {
         let session = Arc::clone(&self.session);
@@ -197,6 +208,7 @@ impl JetStreamDeliveries {
             let reply = message.reply.clone();
             let delivered = reply.and_then(|reply| Some((Delivered::read(&reply)?, reply)));
             match (delivered, message.status) {
+                (Some((_, reply)), _) if is_marker(&message) => self.pass_over(reply),
                 (Some((delivered, reply)), _) => {
                     return Ok(Some(self.take(message, delivered, reply)));
                 }
@@ -207,6 +219,13 @@ impl JetStreamDeliveries {
                 ),
             }
         }
+    }
+
+    /// Acks in the background, within the prefetch. If that fails, it comes again.
+    fn pass_over(&self, reply: Subject) {
+        let (session, token) = (Arc::clone(&self.session), next_token());
+        session.leases().take(token.number(), reply, Instant::now());
+        tokio::spawn(async move { session.settle_one(&token, Verdict::Ack).await });
     }
 
     fn take(&self, message: Message, delivered: Delivered, reply: Subject) -> Delivery {

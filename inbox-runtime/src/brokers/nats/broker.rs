@@ -1,6 +1,7 @@
 //! The address of a NATS server, its credentials, and connecting to it.
 
 use std::fmt;
+use std::hash::Hash;
 use std::time::Duration;
 
 use async_nats::{ConnectErrorKind, ConnectOptions, ServerAddr};
@@ -33,7 +34,7 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 /// ```
 #[derive(Clone)]
 pub struct Nats {
-    pub(super) locator: Locator,
+    locator: Locator,
     user: Option<(String, String)>,
     token: Option<String>,
     connection_name: Option<String>,
@@ -96,6 +97,11 @@ impl Nats {
     pub fn domain(mut self, domain: impl Into<String>) -> Self {
         self.domain = Some(domain.into());
         self
+    }
+
+    /// All that decides which stream a name means.
+    pub(super) fn account(&self) -> impl Hash {
+        (&self.locator, &self.user, &self.token, &self.domain)
     }
 
     pub(super) fn problems(&self) -> Vec<String> {

@@ -86,6 +86,25 @@ impl ConsumerInfo {
         capabilities
     }
 
+    /// The settings by which the stream's owner lets it drop messages early, processed or not.
+    pub(super) fn discarding(&self) -> Vec<&'static str> {
+        let stream = &self.stream;
+        let drops_old = stream["discard"] != "new";
+        let has = |limit| positive(&stream[limit]).is_some();
+        [
+            ("storage", stream["storage"] == "memory"),
+            ("max_msgs", has("max_msgs") && drops_old),
+            ("max_bytes", has("max_bytes") && drops_old),
+            (
+                "max_msgs_per_subject",
+                has("max_msgs_per_subject") && stream["discard_new_per_subject"] != true,
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(setting, discards)| discards.then_some(setting))
+        .collect()
+    }
+
     /// Settings under which messages would be lost or not be delivered.
     pub(super) fn problems(
         &self,
@@ -109,6 +128,19 @@ impl ConsumerInfo {
                  `durable_name`"
                     .to_owned(),
             );
+        } else if let Some(idle) = duration(&consumer["inactive_threshold"]) {
+            wrong(format!(
+                "is deleted, and its place in the stream with it, when nobody asks it for {idle:?} \
+                 (`inactive_threshold`): make it without, also in the stream's `consumer_limits`"
+            ));
+        }
+        if consumer["mem_storage"] == true && self.stream["storage"] != "memory" {
+            wrong(
+                "forgets its place in the stream when the server restarts (`mem_storage`): make it without".to_owned(),
+            );
+        }
+        if consumer["priority_groups"][0].is_string() {
+            wrong("serves only members of its `priority_groups`: make it without".to_owned());
         }
         let ack_policy = consumer["ack_policy"].as_str().unwrap_or_default();
         if ack_policy != "explicit" {
@@ -238,6 +270,9 @@ mod tests {
             (json!({"ack_policy": "none"}), "`ack_policy` none"),
             (json!({"deliver_subject": "x"}), "push consumer"),
             (json!({"durable_name": null}), "not durable"),
+            (json!({"inactive_threshold": 5}), "`inactive_threshold`"),
+            (json!({"mem_storage": true}), "`mem_storage`"),
+            (json!({"priority_groups": ["a"]}), "`priority_groups`"),
             (json!({"headers_only": true}), "headers_only"),
             (json!({"max_bytes": 100}), "100 bytes"),
             (json!({"max_deliver": 5}), "5 times (`max_deliver`)"),
@@ -258,6 +293,23 @@ mod tests {
             let problems =
                 found(&ConsumerDeclaration::new(), &fine).problems("billing", None, &needs());
             assert_eq!(problems, Vec::<String>::new());
+        }
+    }
+
+    #[test]
+    fn limits_that_drop_old_messages_are_named() {
+        for (stream, named) in [
+            (json!({"storage": "memory", "max_msgs": -1}), "storage"),
+            (json!({"max_bytes": 9, "discard": "old"}), "max_bytes"),
+            (
+                json!({"max_msgs": 9, "max_msgs_per_subject": 1, "discard": "new"}),
+                "max_msgs_per_subject",
+            ),
+        ] {
+            assert_eq!(
+                ConsumerInfo::new(stream, Value::Null, 0).discarding(),
+                [named]
+            );
         }
     }
 

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, IdSource, Learned, Needs, Source, SourceError};
+use inbox_core::{
+    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+};
 use serde_json::json;
 
 use super::broker::{Nats, is_name};
@@ -15,7 +17,7 @@ use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
 use super::session::Session;
 use super::{assignment, message, unreadable};
-use crate::brokers::common::id_options;
+use crate::brokers::common::{id_options, sole_reader};
 
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
@@ -33,6 +35,9 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// could not be tried (an outage, a copy in flight elsewhere) is delayed in memory. At most the prefetch is in flight,
 /// and the source extends the `ack_wait` of these messages (see [`without_extension`](Self::without_extension)). A
 /// handler that hangs is ended by its own `timeout`.
+///
+/// Markers of removed messages (`Nats-Marker-Reason`, or a `KV-Operation` of `DEL` or `PURGE`, without payload and id) are
+/// acked, and no handler sees them.
 ///
 /// # The envelope
 ///
@@ -239,6 +244,13 @@ impl Source for JetStreamSource {
         self.id_sources.clone()
     }
 
+    fn reservations(&self) -> Vec<Reservation> {
+        vec![sole_reader(
+            self.broker.account(),
+            &format!("the {}", self.consumer),
+        )]
+    }
+
     fn problems(&self) -> Vec<String> {
         let mut problems = self.broker.problems();
         let ConsumerId { stream, name } = &self.consumer;
@@ -272,6 +284,15 @@ impl Source for JetStreamSource {
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &needs);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
+        }
+        let settings = info.discarding();
+        if !settings.is_empty() {
+            tracing::warn!(
+                stream = self.consumer.stream,
+                ?settings,
+                "the stream can drop messages before they are processed: keep it in files, and let its limits refuse new \
+                 messages (`discard`)"
+            );
         }
         let unreadable = if self.was_lost.swap(false, Ordering::Relaxed) {
             unreadable::find(&connection, &self.consumer, prefetch.get()).await

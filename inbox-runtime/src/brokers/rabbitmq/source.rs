@@ -4,7 +4,9 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, IdSource, Learned, Needs, Source, SourceError};
+use inbox_core::{
+    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+};
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::FieldTable;
@@ -13,7 +15,7 @@ use super::amqp::{is_soft, reason, short};
 use super::assignment;
 use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind};
-use crate::brokers::common::id_options;
+use crate::brokers::common::{id_options, sole_reader};
 
 /// RabbitMQ's `consumer_timeout` unless its operator changed it.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -228,6 +230,11 @@ impl Source for RabbitMqSource {
 
     fn id_sources(&self) -> Vec<IdSource> {
         self.id_sources.clone()
+    }
+
+    fn reservations(&self) -> Vec<Reservation> {
+        let queue = format!("the RabbitMQ queue `{}`", self.queue);
+        vec![sole_reader(&self.broker.locator, &queue)]
     }
 
     fn problems(&self) -> Vec<String> {

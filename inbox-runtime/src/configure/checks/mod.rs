@@ -22,6 +22,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
             id_sources: source.id_sources(),
             id_scope: config.scope_of(name),
             problems: source.problems(),
+            reservations: source.reservations(),
         })
         .collect();
     let names: Vec<_> = facts.iter().map(|source| source.name.as_str()).collect();
@@ -41,6 +42,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
             .flat_map(PurgePolicy::problems)
             .collect(),
         sources::sources(&facts, &specs),
+        sources::reservations(&facts),
         sources::id_spaces(&specs, &facts, &config.shared_id_spaces),
         limits::sizes(concurrency, prefetch, pool, Db::MAX_CONCURRENCY, Db::NAME),
         settings.retry.problems(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{HandlerSpec, IdFrom, IdSource, broker_side_identifier};
+use inbox_core::{HandlerSpec, IdFrom, IdSource, Reservation, broker_side_identifier};
 
 use crate::model::{list, listens_to};
 
@@ -13,6 +13,7 @@ pub(super) struct SourceFacts {
     pub(super) id_sources: Vec<IdSource>,
     pub(super) id_scope: Option<String>,
     pub(super) problems: Vec<String>,
+    pub(super) reservations: Vec<Reservation>,
 }
 
 pub(super) fn sources(sources: &[SourceFacts], specs: &[HandlerSpec]) -> Vec<String> {
@@ -56,6 +57,23 @@ pub(super) fn sources(sources: &[SourceFacts], specs: &[HandlerSpec]) -> Vec<Str
                 "no handler listens to the source `{name}`: every message of it would become a dead letter; register \
                  a handler for it or remove it"
             ));
+        }
+    }
+    problems
+}
+
+/// What two sources use although only one may.
+pub(super) fn reservations(sources: &[SourceFacts]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (index, source) in sources.iter().enumerate() {
+        for reservation in &source.reservations {
+            let mut earlier = sources[..index].iter();
+            if let Some(first) = earlier.find(|other| other.reservations.contains(reservation)) {
+                problems.push(format!(
+                    "the sources `{}` and `{}` share {reservation}",
+                    first.name, source.name
+                ));
+            }
         }
     }
     problems
@@ -146,6 +164,7 @@ mod tests {
             id_sources: vec![IdSource::Property],
             id_scope: None,
             problems: vec![],
+            reservations: vec![],
         }
     }
 

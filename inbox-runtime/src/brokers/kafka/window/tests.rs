@@ -257,3 +257,28 @@ fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
         assert!(!window.is_in_flight() && window.records.is_empty());
     }
 }
+
+#[test]
+fn a_full_window_waits_for_its_first_record_unless_that_is_gone() {
+    for is_gone in [false, true] {
+        let mut window = window(0..LONGEST);
+        (1..LONGEST).for_each(|offset| window.settle(offset, Verdict::Ack));
+        window.on_committed(Checkpoint {
+            offset: 0,
+            started: i64::MAX,
+        });
+        assert!(!window.may_start(LONGEST));
+        assert!(!window.is_blocked(), "no commit would help");
+
+        window.settle(0, HAND_BACK);
+        window.seek(0);
+        if is_gone {
+            window.may_start(LONGEST);
+        } else {
+            assert!(window.may_start(0));
+            assert_eq!(window.take(0), Taken::Again);
+            window.settle(0, Verdict::Ack);
+        }
+        assert!(window.may_start(LONGEST));
+    }
+}

@@ -1,0 +1,101 @@
+//! What a Kafka source says of itself and of its settings.
+
+use super::*;
+
+fn source() -> KafkaSource {
+    Kafka::new("localhost:9092")
+        .topic("orders")
+        .group("billing")
+}
+
+#[test]
+fn a_source_says_what_kafka_can_do() {
+    let capabilities = source().capabilities();
+    assert_eq!(capabilities.longest_delay, None);
+    assert_eq!(capabilities.settle_window, None);
+    assert!(!capabilities.counts_hand_backs);
+    assert!(capabilities.orders_by_key);
+}
+
+#[test]
+fn wrong_settings_are_named_with_their_remedy() {
+    let cluster = || Kafka::new("localhost:9092");
+    for (source, says) in [
+        (cluster().topic("orders"), "`.group(\"..\")`"),
+        (cluster().topic("orders").group(""), "group.id"),
+        (cluster().topic("").group("billing"), "Kafka::topic"),
+        (cluster().topic("^orders.*").group("billing"), "`^orders.*`"),
+        (cluster().topics(["a", "a"]).group("billing"), "twice"),
+        (
+            Kafka::new("nowhere").topic("orders").group("billing"),
+            "`nowhere`",
+        ),
+        (
+            source().set("enable.auto.commit", "true"),
+            "`enable.auto.commit` is `true`",
+        ),
+        (
+            source().set("auto.commit.enable", "true"),
+            "`auto.commit.enable` is `true`",
+        ),
+        (
+            source().set("enable.auto.offset.store", "true"),
+            "`enable.auto.offset.store` is `true`",
+        ),
+        (
+            source().set("auto.offset.reset", "latest"),
+            "`auto.offset.reset` is `latest`",
+        ),
+        (
+            source().set("max.poll.interval.ms", "4999"),
+            "`max.poll.interval.ms` is 4999",
+        ),
+        (
+            source().set("sesion.timeout.ms", "6000"),
+            "`sesion.timeout.ms`",
+        ),
+        (
+            source().set("session.timeout.ms", "soon"),
+            "`session.timeout.ms` = `soon`",
+        ),
+        (source().set("auto.offset.reset", "LATEST"), "skips records"),
+        (
+            source().set("topic.auto.offset.reset", "end"),
+            "skips records",
+        ),
+        (
+            source().set("isolation.level", "read_uncommitted"),
+            "aborted",
+        ),
+        (source().revoke_timeout(Duration::ZERO), "revoke_timeout"),
+    ] {
+        let problems = source.problems();
+        assert_eq!(problems.len(), 1, "{says}: {problems:?}");
+        assert!(problems[0].contains(says), "{says}: {problems:?}");
+    }
+    let on_the_cluster = cluster()
+        .set("enable.auto.commit", "true")
+        .topic("orders")
+        .group("billing");
+    assert_eq!(on_the_cluster.problems().len(), 1);
+}
+
+#[test]
+fn settings_that_agree_with_ours_are_no_problem() {
+    let source = source()
+        .set("enable.auto.commit", "false")
+        .set("auto.offset.reset", "earliest")
+        .set("max.poll.interval.ms", "6000")
+        .set("session.timeout.ms", "6000")
+        .set("partition.assignment.strategy", "range");
+    assert_eq!(source.problems(), Vec::<String>::new());
+}
+
+#[test]
+fn a_feature_that_is_not_built_in_is_named() {
+    if cfg!(feature = "kafka-ssl") {
+        return;
+    }
+    let problems = source().set("security.protocol", "ssl").problems();
+    assert!(problems[0].contains("kafka-ssl"), "{problems:?}");
+}
