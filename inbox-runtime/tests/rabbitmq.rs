@@ -671,8 +671,11 @@ async fn a_dropped_assignment_leaves_no_connection_and_no_message_behind() {
     until_connections(&queue, 0).await;
 
     let mut assignment = open(&source, 2).await;
-    let again = next(&mut assignment).await;
-    assert_eq!(id(&again), "b");
+    // The ack made room for `c`, which may have gone back first.
+    let mut both = [next(&mut assignment).await, next(&mut assignment).await];
+    both.sort_by_key(|delivery| delivery.envelope.id.clone());
+    let [again, last] = both;
+    assert_eq!([id(&again), id(&last)], ["b", "c"]);
     assert!(again.redelivered);
     assert_eq!(again.earlier_deliveries, Some(1));
     server.delete(&queue).await;

@@ -17,7 +17,7 @@ use crate::observe::Step;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Event {
-    /// The runtime tried to open the source; `true` if it succeeded.
+    /// The runtime tried to open the source; `false` if that failed, or asking its broker before.
     Opened(bool),
     /// A delivery was taken.
     Delivered {
@@ -210,7 +210,8 @@ impl<S: Source> Source for Recorded<S> {
     }
 
     async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
-        self.source.learn(needs).await
+        let learned = self.source.learn(needs).await;
+        learned.inspect_err(|_| self.record.add(Event::Opened(false)))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

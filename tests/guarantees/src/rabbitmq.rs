@@ -23,7 +23,8 @@ pub struct TestQueue {
     pub name: String,
     url: String,
     publisher: RabbitMqPublisher,
-    channel: lapin::Channel,
+    /// A channel to its server, past the adapter.
+    pub channel: lapin::Channel,
     _connection: Connection,
 }
 

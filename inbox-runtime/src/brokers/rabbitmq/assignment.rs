@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use async_trait::async_trait;
 use futures_util::StreamExt;
-use futures_util::future::{MaybeDone, maybe_done};
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use inbox_core::{
     Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
 };
@@ -16,6 +16,7 @@ use lapin::{Channel, Connection, Consumer};
 
 use super::amqp::reason;
 use super::message;
+use super::renewal::{self, Renewal};
 use super::unsettled::{Frame, Planned, Unsettled};
 use crate::brokers::common::{lock, next_token};
 
@@ -32,6 +33,7 @@ const REQUEUE: BasicNackOptions = BasicNackOptions {
 struct Session {
     queue: String,
     unsettled: Mutex<Unsettled>,
+    renewal: Renewal,
     channel: Channel,
     _connection: Connection,
 }
@@ -42,10 +44,12 @@ pub(super) fn new(
     channel: Channel,
     consumer: Consumer,
     counts_deliveries: bool,
+    renewal: Renewal,
 ) -> Assignment {
     let session = Arc::new(Session {
         queue,
         unsettled: Mutex::default(),
+        renewal,
         channel,
         _connection: connection,
     });
@@ -54,6 +58,7 @@ pub(super) fn new(
             consumer,
             session: Arc::clone(&session),
             counts_deliveries,
+            renewing: None,
             end: None,
         }),
         settle: session,
@@ -145,6 +150,8 @@ struct RabbitMqDeliveries {
     session: Arc<Session>,
     /// If so, a missing `x-delivery-count` means zero.
     counts_deliveries: bool,
+    /// Ends before the next delivery is taken, whose multiple ack would cover this one too.
+    renewing: Option<BoxFuture<'static, Option<lapin::message::Delivery>>>,
     end: Option<End>,
 }
 
@@ -161,12 +168,24 @@ impl Deliveries for RabbitMqDeliveries {
             Some(End::Stopped) => return Ok(None),
             Some(End::Lost(why)) => return Err(SourceError::new(why.as_str())),
         }
-        // Cancel-safe: nothing is awaited once a delivery is taken.
+        // Cancel-safe: a delivery that is taken is returned at once, or kept in `renewing`.
         let why = loop {
+            if let Some(delivery) = self.finish_renewal().await {
+                return Ok(Some(self.take(delivery)));
+            }
             match self.consumer.next().await {
                 // Buffered before its channel ended: the server has taken it back already.
                 Some(Ok(delivery)) if delivery.acker.poisoned() => {}
-                Some(Ok(delivery)) => return Ok(Some(self.take(delivery))),
+                Some(Ok(mut delivery)) => {
+                    renewal::restore(&mut delivery);
+                    if !self.session.renewal.is_due(&delivery) {
+                        return Ok(Some(self.take(delivery)));
+                    }
+                    let session = Arc::clone(&self.session);
+                    self.renewing = Some(Box::pin(async move {
+                        session.renewal.renew(delivery, &session.channel).await
+                    }));
+                }
                 Some(Err(error)) => break reason(&error),
                 None => {
                     break "the server cancelled the consumer; was the queue deleted, or moved to another node?"
@@ -202,10 +221,19 @@ impl Deliveries for RabbitMqDeliveries {
                 tracing::debug!(queue = %self.session.queue, %error, "a buffered delivery goes back with its channel");
             }
         }
+        // One that is not renewed goes back with the channel.
+        self.finish_renewal().await;
     }
 }
 
 impl RabbitMqDeliveries {
+    /// The delivery that could not be renewed, if any.
+    async fn finish_renewal(&mut self) -> Option<lapin::message::Delivery> {
+        let delivery = self.renewing.as_mut()?.await;
+        self.renewing = None;
+        delivery
+    }
+
     fn take(&self, delivery: lapin::message::Delivery) -> Delivery {
         let token = next_token();
         lock(&self.session.unsettled).insert(token.number(), delivery.delivery_tag);

@@ -1,5 +1,7 @@
 //! The queue and the bindings that a source declares.
 
+use std::collections::BTreeMap;
+
 use inbox_core::SourceError;
 use lapin::options::{QueueBindOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
@@ -30,12 +32,13 @@ pub enum QueueKind {
 /// );
 /// ```
 ///
-/// From RabbitMQ 4.0 on, a quorum queue without a delivery limit of its own has one of 20, and drops what was
-/// delivered more often: give it a limit and a dead letter exchange there, or set both by policy.
+/// From RabbitMQ 4.0 on, a quorum queue without a delivery limit of its own drops a message after 20 redeliveries. So a new
+/// one is made with an `x-delivery-limit` of 2147483647, which whoever else declares it has to repeat. A queue that exists
+/// without this argument is taken as it is.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Declaration {
     kind: QueueKind,
-    durable: bool,
+    pub(super) durable: bool,
     arguments: Vec<(String, Argument)>,
     bindings: Vec<(String, String)>,
 }
@@ -94,9 +97,14 @@ impl From<QueueKind> for Declaration {
     }
 }
 
-const DELIVERY_LIMIT: &str = "x-delivery-limit";
-const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
-const QUEUE_TYPE: &str = "x-queue-type";
+pub(super) const DELIVERY_LIMIT: &str = "x-delivery-limit";
+pub(super) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
+pub(super) const QUEUE_TYPE: &str = "x-queue-type";
+
+/// A delivery limit that is never reached. Not -1, which RabbitMQ 3 takes for 0.
+pub(super) const UNLIMITED: i64 = i32::MAX as i64;
+
+pub(super) type Arguments = BTreeMap<String, Argument>;
 
 impl Declaration {
     /// A durable queue of this kind.
@@ -160,6 +168,24 @@ impl Declaration {
         limits.min()
     }
 
+    /// The same without the server's default of a delivery limit.
+    pub(super) fn unlimited(self) -> Self {
+        match (self.kind, self.limit_of_deliveries()) {
+            (QueueKind::Quorum, None) => self.argument(DELIVERY_LIMIT, UNLIMITED),
+            _ => self,
+        }
+    }
+
+    /// All arguments, including the kind.
+    pub(super) fn arguments(&self) -> Arguments {
+        let kind = match self.kind {
+            QueueKind::Quorum => "quorum",
+            QueueKind::Classic => "classic",
+        };
+        let kind = (QUEUE_TYPE.to_owned(), kind.into());
+        self.arguments.iter().cloned().chain([kind]).collect()
+    }
+
     pub(super) const fn kind(&self) -> QueueKind {
         self.kind
     }
@@ -178,6 +204,11 @@ impl Declaration {
                 problems.push(format!(
                     "the classic queue `{queue}` is declared with a delivery limit, which only quorum queues have: \
                      leave `delivery_limit` off, or declare a quorum queue"
+                ));
+            } else if self.limit_of_deliveries().is_some_and(i64::is_negative) {
+                problems.push(format!(
+                    "the queue `{queue}` is declared with a negative delivery limit, which RabbitMQ 3 takes for 0: \
+                     leave it off, and the queue is made without a limit"
                 ));
             } else if !has(DEAD_LETTER_EXCHANGE) {
                 problems.push(format!(
@@ -231,20 +262,7 @@ impl Declaration {
         queue: &str,
         name: &ShortString,
     ) -> Result<(), SourceError> {
-        let mut arguments = FieldTable::default();
-        let kind = match self.kind {
-            QueueKind::Quorum => "quorum",
-            QueueKind::Classic => "classic",
-        };
-        arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
-        for (name, value) in &self.arguments {
-            let value = match value {
-                Argument::Number(number) => AMQPValue::LongLongInt(*number),
-                Argument::Text(text) => AMQPValue::LongString(text.as_str().into()),
-                Argument::Switch(switch) => AMQPValue::Boolean(*switch),
-            };
-            arguments.insert(short(name).map_err(SourceError::new)?, value);
-        }
+        let arguments = table(&self.arguments())?;
         let options = QueueDeclareOptions {
             durable: self.durable,
             ..QueueDeclareOptions::default()
@@ -288,4 +306,17 @@ impl Declaration {
         }
         Ok(())
     }
+}
+
+pub(super) fn table(arguments: &Arguments) -> Result<FieldTable, SourceError> {
+    let mut table = FieldTable::default();
+    for (name, value) in arguments {
+        let value = match value {
+            Argument::Number(number) => AMQPValue::LongLongInt(*number),
+            Argument::Text(text) => AMQPValue::LongString(text.as_str().into()),
+            Argument::Switch(switch) => AMQPValue::Boolean(*switch),
+        };
+        table.insert(short(name).map_err(SourceError::new)?, value);
+    }
+    Ok(table)
 }

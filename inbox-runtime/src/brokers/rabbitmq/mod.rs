@@ -6,6 +6,8 @@ mod broker;
 mod declaration;
 mod message;
 mod publisher;
+mod queue;
+mod renewal;
 mod source;
 mod unsettled;
 mod wire;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
-use lapin::{Channel, Confirmation, Connection};
+use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::sync::Semaphore;
 
 use super::amqp::{is_soft, reason, short};
@@ -94,9 +94,40 @@ impl RabbitMqPublisher {
         Ok(pool)
     }
 
-    async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
+    /// Publishes properties that came from the server, and so fit into its frames.
+    pub(super) async fn publish_raw(
+        &self,
+        destination: &str,
+        properties: BasicProperties,
+        payload: &[u8],
+    ) -> Result<(), PublishError> {
+        self.confirmed(
+            destination,
+            self.send(destination, (properties, 0), payload),
+        )
+        .await
+    }
+
+    async fn confirmed(
+        &self,
+        destination: &str,
+        sending: impl Future<Output = Result<(), Unpublished>>,
+    ) -> Result<(), PublishError> {
+        let timeout = self.confirm_timeout;
+        let sent = match tokio::time::timeout(timeout, sending).await {
+            Ok(sent) => sent,
+            Err(_) => Err(format!("the server did not confirm it within {timeout:?}").into()),
+        };
+        sent.map_err(|why| why.at(destination))
+    }
+
+    async fn send(
+        &self,
+        destination: &str,
+        (properties, size): (BasicProperties, usize),
+        payload: &[u8],
+    ) -> Result<(), Unpublished> {
         let (exchange, routing_key) = route(destination);
-        let (properties, size) = message::properties(envelope)?;
         let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
         let pool = self.pool().await?;
         let _permit = pool.permits.acquire().await?;
@@ -113,7 +144,6 @@ impl RabbitMqPublisher {
             mandatory: true,
             immediate: false,
         };
-        let payload = &envelope.payload;
         let sending = channel.basic_publish(exchange, routing_key, options, payload, properties);
         let confirmation = sending.await.map_err(classify)?.await.map_err(classify)?;
         // Reused only once confirmed; a channel that is dropped earlier closes.
@@ -175,12 +205,11 @@ fn classify(error: lapin::Error, destination: &str) -> Unpublished {
 #[async_trait]
 impl Publisher for RabbitMqPublisher {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let timeout = self.confirm_timeout;
-        let sent = match tokio::time::timeout(timeout, self.send(destination, envelope)).await {
-            Ok(sent) => sent,
-            Err(_) => Err(format!("the server did not confirm it within {timeout:?}").into()),
+        let sending = async {
+            let properties = message::properties(envelope)?;
+            self.send(destination, properties, &envelope.payload).await
         };
-        sent.map_err(|why| why.at(destination))
+        self.confirmed(destination, sending).await
     }
 }
 

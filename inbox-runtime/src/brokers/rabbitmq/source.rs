@@ -7,18 +7,22 @@ use async_trait::async_trait;
 use inbox_core::{
     Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
 };
-use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
-use lapin::protocol::AMQPSoftError;
+use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
 
-use super::amqp::{is_soft, reason, short};
+use super::amqp::{reason, short};
 use super::assignment;
 use super::broker::RabbitMq;
-use super::declaration::{Declaration, QueueKind};
+use super::declaration::{Declaration, QueueKind, UNLIMITED};
+use super::queue::Queue;
+use super::renewal::Renewal;
 use crate::brokers::common::{id_options, sole_reader};
 
 /// RabbitMQ's `consumer_timeout` unless its operator changed it.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// The delivery limit of a quorum queue that has none of its own, from RabbitMQ 4.0 on.
+const DELIVERY_LIMIT: u32 = 20;
 
 /// How long declaring and subscribing may take, once connected.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,14 +51,25 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// as U+0000 and is refused as an id; elsewhere `?` replaces the bytes that are not ASCII. Headers nested deeper than
 /// 64 levels arrive as raw bytes.
 ///
+/// # What is checked
+///
+/// At start-up and whenever the source is opened: the queue is no stream and not `auto_delete`, and its delivery limit
+/// leaves a message that crashes its process all its attempts. Settings that drop waiting messages get a warning.
+///
+/// AMQP tells a queue's settings only by refusing other ones, so the server logs a `precondition_failed` for each that
+/// [`declare`](Self::declare) does not name. A user without the permission *configure* learns only whether it is a
+/// stream, and nobody sees policies.
+///
 /// # What the server counts
 ///
-/// A quorum queue counts deliveries (`x-delivery-count`) and dead-letters or drops a message beyond its limit. The
-/// inbox spends that count only on crashes and lost connections, never on an outage. Still, a limit below a handler's
-/// `max_attempts` is refused, because a message that crashes its process is tried that often. The source knows the
-/// limit that it [declares](Self::declare); state one from a policy, or RabbitMQ 4's default of 20, with
-/// [`delivery_limit`](Self::delivery_limit). A message that was dead-lettered and moved back (`x-death`) counts as
-/// redelivered.
+/// A quorum queue counts redeliveries (`x-delivery-count`), whatever their cause, and gives a message up beyond its limit:
+/// from RabbitMQ 4.0 on 20, unless another is set. So at half of the [limit](Self::delivery_limit) the source publishes a
+/// copy to the end of the queue, and then acks the original. For that its user needs the permission *write* on
+/// `amq.default`; without it, an error is logged and the message is delivered as it is. The copy has `user-id` and `CC` in
+/// the headers `amqp-user-id` and `x-inbox-cc`.
+///
+/// A queue whose arguments name both a limit and a dead letter exchange is left to use them. A message that was
+/// dead-lettered and moved back (`x-death`) counts as redelivered.
 #[derive(Debug, Clone)]
 pub struct RabbitMqSource {
     broker: RabbitMq,
@@ -117,9 +132,8 @@ impl RabbitMqSource {
         self
     }
 
-    /// The queue's delivery limit, if it comes from a policy or from RabbitMQ 4's default of 20 and not from
-    /// [`declare`](Self::declare). Without either, no limit is assumed. The inbox refuses to start if a handler's
-    /// `max_attempts` is higher.
+    /// The queue's delivery limit, if it comes from a policy, which the source cannot see. The default is RabbitMQ 4's: 20.
+    /// See [what the server counts](Self#what-the-server-counts).
     #[must_use]
     pub const fn delivery_limit(mut self, limit: u32) -> Self {
         self.delivery_limit = Some(limit);
@@ -150,11 +164,67 @@ impl RabbitMqSource {
             .is_some_and(|declaration| declaration.kind() == QueueKind::Quorum)
     }
 
+    async fn inspect(&self, connection: &lapin::Connection) -> Result<Queue, SourceError> {
+        let declared = self.declaration.clone().map(Declaration::unlimited);
+        let expected = declared.unwrap_or(Declaration::new(QueueKind::Quorum));
+        Queue::inspect(connection, &self.queue, &expected).await
+    }
+
+    /// After how many redeliveries the queue may drop a message.
+    fn drops_after(&self, queue: &Queue) -> i64 {
+        let own = queue.delivery_limit().unwrap_or(UNLIMITED);
+        if own < UNLIMITED && queue.has_dead_letter_exchange() {
+            return UNLIMITED;
+        }
+        own.min(self.delivery_limit.unwrap_or(DELIVERY_LIMIT).into())
+    }
+
+    /// What is wrong with the lowest of the delivery limits that were declared, stated and `found` at the server.
+    fn limit_problem(&self, found: Option<i64>, needs: &Needs) -> Option<String> {
+        let declared = self
+            .declaration
+            .as_ref()
+            .and_then(Declaration::limit_of_deliveries);
+        let limits = [
+            (declared, "the limit in `Declaration::delivery_limit`"),
+            (
+                self.delivery_limit.map(i64::from),
+                "the queue's policy and the number in `RabbitMqSource::delivery_limit`",
+            ),
+            (found, "it by making the queue anew"),
+        ];
+        let (limit, remedy) = limits
+            .into_iter()
+            .filter_map(|(limit, remedy)| Some((limit?, remedy)))
+            .min()?;
+        (limit < i64::from(needs.most_attempts)).then(|| {
+            format!(
+                "the RabbitMQ queue `{}` gives a message up after {limit} redeliveries (`x-delivery-limit`), and a handler \
+                 may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
+                self.queue, needs.most_attempts
+            )
+        })
+    }
+
     async fn subscribe(
         &self,
-        connection: &lapin::Connection,
+        connection: lapin::Connection,
         prefetch: NonZeroUsize,
-    ) -> Result<(lapin::Channel, lapin::Consumer), SourceError> {
+    ) -> Result<Assignment, SourceError> {
+        // Checked again, because a caller need not have called `learn`.
+        let queue = self.inspect(&connection).await?;
+        if let Some(problem) = queue.problem() {
+            return Err(SourceError::new(problem));
+        }
+        let settings = queue.discarding();
+        if !settings.is_empty() {
+            tracing::warn!(
+                queue = self.queue,
+                ?settings,
+                "the queue can drop messages before they are processed: make it durable and without `x-expires`, and give \
+                 its limits a dead letter exchange"
+            );
+        }
         let failed = |what: &str, error: &lapin::Error| {
             SourceError::new(format!(
                 "the queue `{}` cannot be consumed: {what} ({})",
@@ -168,29 +238,18 @@ impl RabbitMqSource {
             .create_channel()
             .await
             .map_err(|error| failed("no channel", &error))?;
-        match &self.declaration {
-            Some(declaration) => declaration.declare(&channel, &self.queue, &name).await?,
-            None => {
-                let options = QueueDeclareOptions {
-                    passive: true,
-                    ..QueueDeclareOptions::default()
-                };
-                channel
-                    .queue_declare(name.clone(), options, FieldTable::default())
-                    .await
-                    .map_err(|error| {
-                        if is_soft(&error, &AMQPSoftError::NOTFOUND) {
-                            SourceError::new(format!(
-                                "there is no queue `{}` ({}): create it, correct the name or the virtual host, or let \
-                                 the source make it with `.declare(QueueKind::Quorum)`",
-                                self.queue,
-                                reason(&error)
-                            ))
-                        } else {
-                            failed("it cannot be checked", &error)
-                        }
-                    })?;
+        if let Some(mut declaration) = self.declaration.clone() {
+            // The queue is new, or was made this way.
+            if queue.delivery_limit() == Some(UNLIMITED) {
+                declaration = declaration.unlimited();
             }
+            declaration.declare(&channel, &self.queue, &name).await?;
+        } else if !queue.exists {
+            return Err(SourceError::new(format!(
+                "there is no queue `{}`: create it, correct the name or the virtual host, or let the source make it with \
+                 `.declare(QueueKind::Quorum)`",
+                self.queue
+            )));
         }
         // Saturates, because zero would mean unlimited.
         let prefetch = u16::try_from(prefetch.get()).unwrap_or(u16::MAX);
@@ -207,7 +266,14 @@ impl RabbitMqSource {
             )
             .await
             .map_err(|error| failed("no subscription", &error))?;
-        Ok((channel, consumer))
+        Ok(assignment::new(
+            self.queue.clone(),
+            connection,
+            channel,
+            consumer,
+            self.counts_deliveries(),
+            Renewal::new(&self.broker, &self.queue, self.drops_after(&queue)),
+        ))
     }
 }
 
@@ -261,52 +327,32 @@ impl Source for RabbitMqSource {
         problems
     }
 
-    /// AMQP cannot read a queue's arguments or policies, so only declared and stated limits are checked.
     async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
-        let declared = self.declaration.as_ref();
-        let declared = declared.and_then(Declaration::limit_of_deliveries);
-        let declared = declared.map(|limit| (limit, "the limit in `Declaration::delivery_limit`"));
-        let stated = self.delivery_limit.map(|limit| {
-            let limit = i64::from(limit);
-            (
-                limit,
-                "the queue's policy and the number in `RabbitMqSource::delivery_limit`",
-            )
-        });
-        let least = declared
-            .into_iter()
-            .chain(stated)
-            .min_by_key(|(limit, _)| *limit);
-        let problem = least
-            .filter(|(limit, _)| *limit < i64::from(needs.most_attempts))
-            .map(|(limit, remedy)| {
-                format!(
-                    "the RabbitMQ queue `{}` gives a message up after {limit} redeliveries (`x-delivery-limit`), and a handler \
-                     may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
-                    self.queue, needs.most_attempts
-                )
-            });
-        Ok(Learned::new(self.capabilities()).problems(problem))
+        let learned = Learned::new(self.capabilities());
+        // This much is known while the server is away.
+        if let Some(problem) = self.limit_problem(None, needs) {
+            return Ok(learned.problems([problem]));
+        }
+        let queue = self.inspect(&self.broker.connect().await?).await?;
+        let limit = queue
+            .delivery_limit()
+            .filter(|limit| *limit < UNLIMITED && !queue.has_dead_letter_exchange());
+        Ok(learned
+            .problems(queue.problem())
+            .problems(self.limit_problem(limit, needs)))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let connection = self.broker.connect().await?;
-        let subscribing = self.subscribe(&connection, prefetch);
-        let (channel, consumer) = tokio::time::timeout(SET_UP_TIMEOUT, subscribing)
+        let subscribing = self.subscribe(connection, prefetch);
+        tokio::time::timeout(SET_UP_TIMEOUT, subscribing)
             .await
             .map_err(|_| {
                 SourceError::new(format!(
                     "RabbitMQ did not let the queue `{}` be consumed within {SET_UP_TIMEOUT:?}",
                     self.queue
                 ))
-            })??;
-        Ok(assignment::new(
-            self.queue.clone(),
-            connection,
-            channel,
-            consumer,
-            self.counts_deliveries(),
-        ))
+            })?
     }
 }
 
@@ -350,6 +396,10 @@ mod tests {
                 RabbitMq::new("amqp://localhost").queue("q".repeat(256)),
                 "256 bytes",
             ),
+            (
+                source().declare(quorum().argument("x-delivery-limit", -1)),
+                "negative",
+            ),
             (source().consumer_tag("t".repeat(256)), "consumer_tag"),
             (source().settle_window(Duration::ZERO), "settle_window"),
             (source().declare(quorum().durable(false)), "durable(false)"),
@@ -389,8 +439,8 @@ mod tests {
         assert!(source().id_header("x-event-id").problems().is_empty());
     }
 
-    #[tokio::test]
-    async fn a_delivery_limit_below_the_attempts_is_refused_with_both_values() {
+    #[test]
+    fn a_delivery_limit_below_the_attempts_is_refused_with_both_values() {
         let needs = Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
         let declared = |limit: u32| {
             let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");
@@ -415,7 +465,7 @@ mod tests {
             ),
             (source(), None),
         ] {
-            let problems = source.learn(&needs).await.unwrap().problems;
+            let problems = Vec::from_iter(source.limit_problem(None, &needs));
             assert_eq!(problems.len(), usize::from(says.is_some()), "{problems:?}");
             for problem in problems {
                 for word in ["`orders`", "`x-delivery-limit`", "5 times", says.unwrap()] {

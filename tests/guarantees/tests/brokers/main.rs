@@ -7,5 +7,6 @@ mod group_settle;
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod rabbitmq_queues;
 mod scene;
 mod surroundings;

@@ -1,0 +1,207 @@
+//! RabbitMQ queues that would lose messages: by their kind, or by a delivery limit.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use inbox_core::{Assignment, Delivery, Source as _};
+use inbox_guarantees::rabbitmq::{TestQueue, put_user};
+use inbox_guarantees::{EventLog, TestDatabase, environment, eventually, order, unique};
+use inbox_runtime::Verdict;
+use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
+use lapin::BasicProperties;
+use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use sqlx::Sqlite;
+
+use super::scene::{billing, start, until_billed};
+
+/// More than RabbitMQ 4 allows by default.
+const REDELIVERIES: usize = 25;
+
+fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+fn table(entries: &[(&str, AMQPValue)]) -> FieldTable {
+    let mut table = FieldTable::default();
+    for (name, value) in entries {
+        table.insert((*name).into(), value.clone());
+    }
+    table
+}
+
+async fn made(name: String, auto_delete: bool, arguments: &[(&str, AMQPValue)]) -> TestQueue {
+    let queue = TestQueue::attach(&environment("AMQP_URL"), name).await;
+    let options = QueueDeclareOptions {
+        durable: true,
+        auto_delete,
+        ..Default::default()
+    };
+    queue
+        .channel
+        .queue_declare(queue.name.as_str().into(), options, table(arguments))
+        .await
+        .unwrap();
+    queue
+}
+
+/// The queue for a user who may configure nothing.
+async fn restricted(queue: &TestQueue, write: &str) -> RabbitMqSource {
+    let user = unique("user");
+    put_user(&user, "p", write).await;
+    RabbitMq::new(format!("amqp://{user}:p@{}", queue.server())).queue(&queue.name)
+}
+
+async fn next(assignment: &mut Assignment) -> Delivery {
+    let next = tokio::time::timeout(Duration::from_secs(60), assignment.deliveries.next());
+    next.await.expect("the message is gone").unwrap().unwrap()
+}
+
+async fn hand_back(source: &RabbitMqSource, times: usize) {
+    let mut assignment = source.open(NonZeroUsize::MIN).await.unwrap();
+    for _ in 0..times {
+        let verdict = (
+            next(&mut assignment).await.token,
+            Verdict::HandBack { delay: None },
+        );
+        assignment.settle.settle(vec![verdict]).await;
+    }
+}
+
+async fn assert_billed_once(queue: &TestQueue, source: RabbitMqSource) {
+    let sandbox = Sqlite::fresh(3).await;
+    let (running, _) = start(&sandbox, source).await;
+    until_billed(&sandbox, "m-1").await;
+    running.stop().await;
+    assert_eq!(queue.left().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_existing_queue_that_would_lose_messages_is_refused_and_left_as_it_is() {
+    let sandbox = Sqlite::fresh(3).await;
+    let stream = made(unique("q"), false, &[("x-queue-type", text("stream"))]).await;
+    let fleeting = made(unique("q"), true, &[]).await;
+    fleeting.publish(order("m-1")).await;
+    let limited = [
+        ("x-queue-type", text("quorum")),
+        ("x-single-active-consumer", AMQPValue::Boolean(true)),
+        ("x-overflow", text("reject-publish")),
+        ("x-delivery-limit", AMQPValue::LongInt(1)),
+    ];
+    let limited = made(unique("q"), false, &limited).await;
+    for (source, says) in [
+        (stream.source(), "is a stream"),
+        (stream.source().declare(QueueKind::Quorum), "is a stream"),
+        (restricted(&stream, "").await, "is a stream"),
+        (fleeting.source(), "`auto_delete`"),
+        (limited.source(), "after 1 redeliveries"),
+    ] {
+        let refused = billing(&sandbox, source).build().await.expect_err(says);
+        assert!(
+            matches!(refused.problems(), [one] if one.contains(says)),
+            "{refused}"
+        );
+    }
+    assert_eq!(fleeting.left().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_the_source_makes_has_no_delivery_limit() {
+    let queue = TestQueue::attach(&environment("AMQP_URL"), unique("q")).await;
+    let source = queue
+        .source()
+        .declare(TestQueue::declaration(QueueKind::Quorum));
+    drop(source.open(NonZeroUsize::MIN).await.unwrap());
+    queue.until_consumed_by(0).await;
+    queue.publish(order("m-1")).await;
+    for _ in 0..REDELIVERIES {
+        eventually("the message is there", || async {
+            let got = queue
+                .channel
+                .basic_get(queue.name.as_str().into(), Default::default());
+            let Some(got) = got.await.unwrap() else {
+                return false;
+            };
+            got.delivery
+                .acker
+                .reject(BasicRejectOptions { requeue: true })
+                .await
+                .is_ok()
+        })
+        .await;
+    }
+    assert_billed_once(&queue, source).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hand_backs_do_not_use_up_the_limit_of_an_existing_queue() {
+    let kind = ("x-queue-type", text("quorum"));
+    // So long a name that the server cuts its refusals off.
+    let plain = made(unique(&"q".repeat(180)), false, std::slice::from_ref(&kind)).await;
+    let limited = made(
+        unique("q"),
+        false,
+        &[kind, ("x-delivery-limit", AMQPValue::LongInt(7))],
+    )
+    .await;
+    for (source, queue) in [
+        (plain.source().declare(QueueKind::Quorum), plain),
+        (limited.source(), limited),
+    ] {
+        queue.publish(order("m-1")).await;
+        hand_back(&source, REDELIVERIES).await;
+        assert_billed_once(&queue, source).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_outlives_any_number_of_connections_and_stays_the_same() {
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let other = TestQueue::new(QueueKind::Classic).await;
+    let copies = AMQPValue::FieldArray(vec![text(&queue.name), text(&other.name)].into());
+    let properties = BasicProperties::default()
+        .with_message_id("m-1".into())
+        .with_type("OrderPlaced".into())
+        .with_user_id("guest".into())
+        .with_headers(table(&[("CC", copies), ("tenant", text("eu"))]));
+    let payload = order("m-1").payload;
+    queue
+        .channel
+        .basic_publish(
+            "".into(),
+            "acc-1".into(),
+            Default::default(),
+            &payload,
+            properties,
+        )
+        .await
+        .unwrap();
+    let source = restricted(&queue, "^amq.default$").await;
+    for earlier in 0..REDELIVERIES {
+        let delivery = next(&mut source.open(NonZeroUsize::MIN).await.unwrap()).await;
+        assert_eq!(delivery.redelivered, earlier > 0);
+        assert!(delivery.earlier_deliveries < Some(10));
+        let envelope = delivery.envelope;
+        assert_eq!(envelope.key.as_deref(), Some("acc-1"));
+        assert_eq!(envelope.message_type.as_deref(), Some("OrderPlaced"));
+        assert_eq!(envelope.headers.get_str("tenant"), Some("eu"));
+    }
+    assert_billed_once(&queue, source).await;
+    assert_eq!(other.left().await, 1);
+}
+
+#[tokio::test]
+async fn a_message_that_cannot_be_copied_is_delivered_and_the_danger_is_told() {
+    let (log, _guard) = EventLog::of_thread();
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let source = restricted(&queue, "").await;
+    queue.publish(order("m-1")).await;
+    hand_back(&source, 12).await;
+    let log = log.text();
+    assert!(
+        log.lines()
+            .any(|line| line.contains("ERROR") && line.contains("`amq.default`")),
+        "{log}"
+    );
+    assert_billed_once(&queue, source).await;
+}
