@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use sqlx::{Sqlite, SqliteConnection};
+use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::State;
@@ -25,11 +25,17 @@ impl Claiming for Sqlite {
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<Claimed>> {
         Self::begin(conn, statements, state, claims.begin).await?;
+        let known_version = state.schema_version;
         let mut won = HashMap::with_capacity(claims.claims.len());
         for chunk in chunks(claims.claims) {
             for row in insert(&statements.tables, chunk).all(conn).await? {
                 won.insert(row.text(5)?, read_history(&row, row.text(4)?)?);
+                state.schema_version = row.optional_integer(6)?;
             }
+        }
+        // SQLite prepares anew in silence, but the driver keeps the old columns: it would panic, or mix them up.
+        if state.schema_version != known_version {
+            conn.clear_cached_statements().await?;
         }
         let answers = claims
             .claims
@@ -76,7 +82,8 @@ fn insert<'a>(tables: &TableNames, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite>
     let by_key = format!("message_id = {new}.message_id AND consumer_name = {new}.consumer_name");
     let insert = Query::new(format!(
         "INSERT INTO {processed} ({CLAIM_COLUMNS}) VALUES {values} \
-         ON CONFLICT ({KEY_COLUMNS}) DO NOTHING RETURNING {history}, {MARK}, message_id",
+         ON CONFLICT ({KEY_COLUMNS}) DO NOTHING \
+         RETURNING {history}, {MARK}, message_id, (SELECT schema_version FROM pragma_schema_version)",
         values = vec!["(?,?,?,?,?)"; claims.len()].join(","),
         history = history_columns(tables, &by_key),
     ));

@@ -35,6 +35,8 @@ pub struct State {
     busy_timeout: Duration,
     is_dirty: bool,
     is_spent: bool,
+    /// Of the schema that the driver's statements were prepared for, if that is known.
+    pub(super) schema_version: Option<i64>,
     pub(super) sent_commit: bool,
 }
 
@@ -74,6 +76,7 @@ impl Sessions for Sqlite {
             baseline: Baseline::read(conn).await?,
             is_dirty: false,
             is_spent: false,
+            schema_version: None,
             sent_commit: false,
         };
         state.set_hooks(conn).await?;
