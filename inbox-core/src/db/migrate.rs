@@ -7,7 +7,7 @@ use super::dialect::Dialect;
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 2] = ["inbox", "messages"];
+const MIGRATIONS: [&str; 3] = ["inbox", "messages", "waking"];
 
 /// The SQL files of one database.
 pub(super) type Files = [&'static str; MIGRATIONS.len()];

@@ -119,6 +119,40 @@ pub trait MessageStore: Dialect {
         }
     }
 
+    /// Makes a consumer's parked messages due now: those that are wakeable and last failed more than `age` ago. Takes
+    /// a thousand at most, and returns whether there may be more. Commits by itself.
+    fn wake(
+        conn: &mut Self::Connection,
+        statements: &Self::Statements,
+        consumer: &str,
+        age: Duration,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        const AT_ONCE: usize = 1000;
+        async move {
+            let (tables, now) = (Self::table_names(statements), Self::CURRENT_TIME);
+            let (messages, attempts) = (&tables.messages, &tables.attempts);
+            // Read first: an UPDATE with this join would lock what workers write.
+            let select = Query::<Self>::new(format!(
+                "SELECT waiting.id FROM {messages} AS waiting JOIN {attempts} AS failed USING ({KEY_COLUMNS}) \
+                 WHERE consumer_name = $1 AND status = 'pending' AND next_attempt_at > {now} \
+                 AND is_wakeable = 1 AND last_failed_at <= {} LIMIT {AT_ONCE}",
+                Self::now_plus("-$2"),
+            ));
+            let select = select.id(consumer).integer(age.as_micros());
+            let rows = autocommit(conn, statements, select).await?;
+            let ids = rows.iter().map(|row| row.integer(0));
+            let ids = ids.collect::<sqlx::Result<Vec<i64>>>()?;
+            if !ids.is_empty() {
+                let update = Query::<Self>::new(format!(
+                    "UPDATE {messages} SET next_attempt_at = {now} WHERE id IN ({})",
+                    list(&ids, i64::to_string)
+                ));
+                autocommit(conn, statements, update.uncached()).await?;
+            }
+            Ok(ids.len() == AT_ONCE)
+        }
+    }
+
     /// Deletes messages that are done, unless somebody else has taken over their lease. Commits by itself.
     fn remove(
         conn: &mut Self::Connection,

@@ -4,6 +4,7 @@ use sqlx::migrate::MigrateError;
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::lock_name;
+use super::errors::{ER_DUP_FIELDNAME, number};
 use super::inspect::resolve_database;
 use crate::db::dialect::Dialect as _;
 use crate::db::driver::{Query, run};
@@ -13,6 +14,7 @@ use crate::tables::Tables;
 const FILES: Files = [
     include_str!("../../../migrations/mysql/0001_inbox.sql"),
     include_str!("../../../migrations/mysql/0002_messages.sql"),
+    include_str!("../../../migrations/mysql/0003_waking.sql"),
 ];
 
 /// How many seconds a migration waits for another one.
@@ -58,5 +60,19 @@ async fn migrate_locked(
     }
     let mut migrator = migrator::<MySql>(FILES, tables);
     migrator.set_locking(false);
-    Ok(migrator.run_direct(None, conn, false).await?)
+    loop {
+        match migrator.run_direct(None, &mut *conn, false).await {
+            // MySQL has no ADD COLUMN IF NOT EXISTS. Such a migration has nothing else, so it was done.
+            Err(MigrateError::ExecuteMigration(error, version))
+                if number(&error) == Some(ER_DUP_FIELDNAME) =>
+            {
+                run::<MySql>(
+                    conn,
+                    format!("UPDATE {ledger} SET success = TRUE WHERE version = {version}"),
+                )
+                .await?;
+            }
+            migrated => return Ok(migrated?),
+        }
+    }
 }

@@ -8,6 +8,7 @@ use crate::tables::Tables;
 const FILES: Files = [
     include_str!("../../../migrations/postgres/0001_inbox.sql"),
     include_str!("../../../migrations/postgres/0002_messages.sql"),
+    include_str!("../../../migrations/postgres/0003_waking.sql"),
 ];
 
 pub(super) async fn migrate(

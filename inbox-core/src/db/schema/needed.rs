@@ -105,6 +105,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 4
             ("last_failed_at", Time, WithNow),
             ("last_failure", NOTE, Always),
             ("starts", Integer(4), ByDefault("0")),
+            ("is_wakeable", Integer(4), ByDefault("0")),
         ],
         keys: &[IDENTITY],
         expires_by: Some("last_failed_at"),

@@ -357,7 +357,7 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 2);
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 3);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             Db::run(
@@ -387,7 +387,7 @@ on_each_database! {
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 10 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 12);
+        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 13);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
     }
 
@@ -640,11 +640,11 @@ mod mysql_only {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_that_was_cut_off_is_run_again() {
         let sandbox = MySql::fresh(5).await;
-        let cut_off = "DROP TABLE inbox_messages; UPDATE _inbox_migrations SET success = FALSE WHERE version = 2";
+        let cut_off = "DROP TABLE inbox_messages; UPDATE _inbox_migrations SET success = FALSE WHERE version >= 2";
         MySql::run(&sandbox.pool, cut_off).await;
         migrate(&sandbox.pool).await.unwrap();
         let done = "SELECT count(*) FROM _inbox_migrations WHERE success";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 2);
+        assert_eq!(MySql::number(&sandbox.pool, done).await, 3);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }

@@ -65,7 +65,7 @@ on_each_database! {
         // Of the failing one and the undecodable one: each dead letter with an id has a counted failure.
         assert_eq!(count(tables.attempts_name()).await, 2);
         assert_eq!(count(tables.messages_name()).await, 0);
-        assert_eq!(count(tables.migrations_name()).await, 2);
+        assert_eq!(count(tables.migrations_name()).await, 3);
     }
 
     #[tokio::test(flavor = "multi_thread")]
