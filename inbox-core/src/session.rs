@@ -232,14 +232,18 @@ impl<Db: InboxDatabase> Session<Db> {
 
 /// Bookkeeping around a failure.
 impl<Db: InboxDatabase> Session<Db> {
-    /// What kind of database error made a handler fail, if one did: found in the source chain of what it
-    /// returned, or remembered by [`Tx`] from its last statement.
+    /// What kind of database error made a handler fail, if one did: found in the source chain of what it returned,
+    /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
     #[must_use]
-    pub fn cause_of(&self, error: &HandlerError) -> Option<ErrorClass> {
-        chain(error)
-            .find_map(|error| error.downcast_ref::<sqlx::Error>())
-            .map(Db::classify)
-            .or_else(|| self.tx.last_error().map(|(class, _)| *class))
+    pub fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
+        let errors = || returned.into_iter().flat_map(|error| chain(error));
+        if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
+            return Some(Db::classify(error));
+        }
+        let (class, text) = self.tx.last_error()?;
+        // Handlers expect a violated constraint and go on. It is the cause only if their error quotes it.
+        let is_quoted = || errors().any(|error| error.to_string().contains(text));
+        (*class != ErrorClass::Statement || is_quoted()).then_some(*class)
     }
 
     /// The text of the error that the last statement through [`Tx`] answered, if it failed.
@@ -288,7 +292,7 @@ impl<Db: InboxDatabase> Session<Db> {
         claim::delete::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
-    /// Counts a failure in the open transaction, and returns the sum of failures and starts. With `ends_start` it
+    /// Counts a failure in the open transaction, and returns how many attempts are spent. With `ends_start` it
     /// takes the place of a counted start.
     pub async fn record_failure(
         &mut self,
@@ -300,6 +304,17 @@ impl<Db: InboxDatabase> Session<Db> {
         let starts = -i8::from(ends_start);
         let counted = attempts::record::<Db>(conn, statements, key, Some(failure), starts).await?;
         Ok(counted.all())
+    }
+
+    /// Says in the open transaction whether a message that has failed may be [woken](crate::MessageStore::wake).
+    pub async fn set_wakeable(&mut self, key: ClaimKey<'_>, is_wakeable: bool) -> sqlx::Result<()> {
+        attempts::set_wakeable::<Db>(self.tx.conn(), &self.layout.statements, key, is_wakeable)
+            .await
+    }
+
+    /// The time since the first counted failure of a message, read in the open transaction.
+    pub async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
+        attempts::failing_for::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
     /// Counts the start of an attempt in a transaction of its own, and returns the new counts.

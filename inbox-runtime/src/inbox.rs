@@ -27,7 +27,7 @@ pub struct Inbox<Db: InboxDatabase> {
 #[non_exhaustive]
 pub struct Stopped {
     /// Deliveries handed back without having been started, while they waited for another try, or with a transaction
-    /// that several shared and whose handler was cut off.
+    /// that several shared and whose handler was cut off. Each counts once for every consumer that had not finished it.
     pub handed_back: usize,
     /// Handlers that were still running at the end of the grace period, and were rolled back.
     pub cut_off: usize,

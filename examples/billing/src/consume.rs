@@ -78,7 +78,7 @@ pub(crate) async fn consume(broker: Broker, slow: bool) -> Result<bool, String> 
     let monitor = inbox.monitor();
     tokio::spawn(async move {
         // Until then there may be no queue.
-        while monitor.health().is_degraded() {
+        while !monitor.health().is_ready() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         println!("{consuming}");

@@ -154,7 +154,8 @@ pub struct Needs {
     pub prefetch: NonZeroUsize,
     /// The longest `timeout` of the handlers that listen to the source.
     pub longest_timeout: Duration,
-    /// The largest `max_attempts` of the handlers that listen to the source.
+    /// The largest `max_attempts` of the handlers that listen to the source. The default counts as 5: after so many
+    /// deliveries a message waits in the database.
     pub most_attempts: u32,
 }
 

@@ -1,5 +1,7 @@
 //! Counts a message's failures, and its starts that nobody saw end; always in the caller's transaction.
 
+use std::time::Duration;
+
 use super::claim::{BY_KEY, ClaimKey, Counted, KEY_COLUMNS};
 use super::dialect::Dialect;
 use crate::dead_letter::FailureText;
@@ -50,6 +52,42 @@ pub(crate) async fn record<Db: Dialect>(
     };
     let row = counts.one(conn).await?;
     Ok(Counted::new(row.integer(0)?, row.integer(1)?))
+}
+
+/// Says whether a message may come before its delay is over. Makes its row if nothing was counted yet.
+pub(crate) async fn set_wakeable<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    key: ClaimKey<'_>,
+    is_wakeable: bool,
+) -> sqlx::Result<()> {
+    let attempts = &Db::table_names(statements).attempts;
+    let flag = if is_wakeable { "1" } else { "0" };
+    let changes = [("is_wakeable", flag), ("last_failed_at", Db::CURRENT_TIME)];
+    let insert = key.query::<Db>(format!(
+        "INSERT INTO {attempts} ({KEY_COLUMNS}, attempts, last_failure, is_wakeable) VALUES ($1, $2, 0, '', {flag}) {}",
+        Db::on_conflict(attempts, KEY_COLUMNS, &changes, "TRUE"),
+    ));
+    insert.execute(conn).await.map(drop)
+}
+
+/// The age of a message's row, which must exist.
+pub(crate) async fn failing_for<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    key: ClaimKey<'_>,
+) -> sqlx::Result<Duration> {
+    let select = key.query::<Db>(format!(
+        "SELECT ({now}) - ({first}) FROM {attempts} WHERE {BY_KEY}",
+        now = Db::epoch_microseconds(Db::CURRENT_TIME),
+        first = Db::epoch_microseconds("first_failed_at"),
+        attempts = Db::table_names(statements).attempts,
+    ));
+    select
+        .one(conn)
+        .await?
+        .integer(0)
+        .map(Duration::from_micros)
 }
 
 /// Takes one start off the count; a row that would count nothing is deleted.

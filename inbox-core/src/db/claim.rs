@@ -245,10 +245,15 @@ impl Counted {
         Self { attempts, starts }
     }
 
-    /// Both together.
+    /// How many attempts are spent. Only a redelivery counts its start, so without a failure there was one more
+    /// before it: the first delivery, which nobody saw end either.
     #[must_use]
     pub const fn all(self) -> u32 {
-        self.attempts.saturating_add(self.starts)
+        match (self.attempts, self.starts) {
+            (0, 0) => 0,
+            (0, starts) => starts.saturating_add(1),
+            (failures, starts) => failures.saturating_add(starts),
+        }
     }
 }
 

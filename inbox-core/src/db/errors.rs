@@ -1,26 +1,48 @@
-//! The kinds of errors that the runtime tells apart.
+//! Whose fault an error is. Each database's `errors.rs` has the table of its codes.
 
-/// What kind of error a database reported.
+/// Whose fault an error of a database or its driver is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorClass {
-    /// A conflict with another transaction: the same work can succeed in a new transaction.
+    /// Nobody's: a conflict with another transaction. The same work can succeed in a new one.
     Transient,
-    /// The server says that it is not available, or no connection could be had.
+    /// The server's: it is not available, or has run out of something.
     Outage,
-    /// The connection broke: an outage, or what this message did to it.
-    Lost,
-    /// The statement itself is at fault.
+    /// The connection's: it broke, or may remember what is no longer true. Rarely, the message causes that.
+    Connection,
+    /// The schema's: tables, types or privileges are not what the statement expects.
+    Schema,
+    /// The message's, and a repeat cannot mend it: a violated constraint, a value that does not fit.
     Statement,
+    /// The message's or its handler's, and it may pass: a row that is not there yet, an error that a trigger raises.
+    Other,
+}
+
+impl ErrorClass {
+    /// Whether the connection must be closed. It may remember an old schema, or lead to a server that was replaced.
+    #[must_use]
+    pub const fn spoils_connection(self) -> bool {
+        matches!(self, Self::Outage | Self::Connection | Self::Schema)
+    }
 }
 
 /// The class of an error that has no code from the database.
-pub(super) const fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {
-    use sqlx::Error::{Io, PoolClosed, PoolTimedOut, Protocol, Tls, WorkerCrashed};
+pub(super) fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {
+    use sqlx::Error as E;
     match error {
-        PoolTimedOut | PoolClosed | Tls(_) => ErrorClass::Outage,
-        Io(_) | Protocol(_) | WorkerCrashed => ErrorClass::Lost,
-        _ => ErrorClass::Statement,
+        E::PoolTimedOut | E::PoolClosed | E::Tls(_) => ErrorClass::Outage,
+        E::Io(_) | E::Protocol(_) | E::WorkerCrashed => ErrorClass::Connection,
+        E::ColumnNotFound(_) | E::ColumnIndexOutOfBounds { .. } | E::TypeNotFound { .. } => {
+            ErrorClass::Schema
+        }
+        // The driver has no type for this error, only its text.
+        E::ColumnDecode { source, .. } if source.to_string().starts_with("mismatched types") => {
+            ErrorClass::Schema
+        }
+        // A bad value, or a good one of another column: the driver remembers their positions.
+        E::ColumnDecode { .. } => ErrorClass::Connection,
+        E::Encode(_) => ErrorClass::Statement,
+        _ => ErrorClass::Other,
     }
 }
 

@@ -27,8 +27,9 @@ pub struct HandlerSpec {
     pub id: IdFrom,
     /// How long one call may take. Default 30 s.
     pub timeout: Duration,
-    /// How many counted failures make a dead letter. Default 5.
-    pub max_attempts: u32,
+    /// How many counted failures make a dead letter. Default `None`: as many as fit into a day, or five where a repeat
+    /// cannot mend the failure.
+    pub max_attempts: Option<u32>,
     /// How long a message waits after a counted failure. Default: as the builder's policy says.
     pub retry: RetryDelays,
     /// The isolation level of its transaction. Default read committed.
@@ -58,7 +59,7 @@ impl HandlerSpec {
             from: &[],
             id: IdFrom::MessageId,
             timeout: Duration::from_secs(30),
-            max_attempts: 5,
+            max_attempts: None,
             retry: RetryDelays::new(),
             isolation: Isolation::ReadCommitted,
             own_transaction: false,
@@ -106,7 +107,7 @@ impl HandlerSpec {
     /// Sets the number of counted failures that make a dead letter.
     #[must_use]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = attempts;
+        self.max_attempts = Some(attempts);
         self
     }
 

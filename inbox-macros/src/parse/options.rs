@@ -91,7 +91,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "max_attempts",
         example: "max_attempts = 5",
-        default: "`5`",
+        default: "as many as fit into a day",
         words: &["retries", "max_retries", "attempts", "tries", "max_tries"],
         parts: &[],
     },

@@ -12,7 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
-use crate::model::{Context, Registered, Route, Sharing, SharingLimits, listens_to};
+use crate::model::{
+    Attempts, Context, Recovery, Registered, Route, Sharing, SharingLimits, UNROUTED_LANE,
+    listens_to,
+};
 use crate::observe::{Clock, Counters, Monitor};
 use crate::receive::{BrokerReceiver, Demands};
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
@@ -33,8 +36,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
     let lease = config.lease();
+    let consumers = config.consumers();
+    let limits = consumers.iter().map(|consumer| config.workers_of(consumer));
+    let queue = Queue::new(
+        concurrency.get(),
+        [concurrency.get()].into_iter().chain(limits),
+    );
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers = candidates.map(|candidate| register(&config, &layout, candidate));
+    let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
     let any_source = Route {
         source: String::new(),
         system: "inbox",
@@ -43,6 +52,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         id_scope: None,
         handlers: handlers.collect::<Option<_>>()?,
         ignored: Arc::new(config.ignored.clone()),
+        unrouted: Arc::new(Counters::new(u32::MAX)),
     };
     let mut receivers = Vec::new();
     for ((name, source), (learned, demands)) in
@@ -53,6 +63,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             id_sources: source.id_sources(),
             id_scope: config.scope_of(&name),
             source: name,
+            unrouted: Arc::new(Counters::new(config.settings.pause_after)),
             ..any_source.with(learned.capabilities)
         };
         route
@@ -65,7 +76,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
             health: Arc::default(),
         });
     }
-    let queue = Queue::new(concurrency.get());
     let stop = CancellationToken::new();
     let cx = Arc::new(Context {
         settings: config.settings,
@@ -85,7 +95,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         queue,
         exclusive: Exclusive::default(),
         parked: Notify::new(),
-        monitor: monitor(&any_source.handlers, &receivers),
+        monitor: monitor(&any_source, &receivers, stop.clone()),
         clock,
         hook: config.hook,
         stop,
@@ -102,6 +112,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
 fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     layout: &Layout<Db>,
+    consumers: &[&str],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Registered<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
@@ -114,29 +125,44 @@ fn register<Db: InboxDatabase>(
     };
     Some(Arc::new(Registered {
         consumer: ConsumerName::new(spec.consumer).ok()?,
+        lane: UNROUTED_LANE + 1 + consumers.iter().position(|name| *name == spec.consumer)?,
         spec,
         function: candidate.handler,
         begin: begin(settings.claim_timeout),
         begin_exclusive: begin(settings.claim_timeout.min(EXCLUSIVE_CLAIM_TIMEOUT)),
         retry: settings.retry.of_handler(spec.retry),
+        attempts: spec
+            .max_attempts
+            .map_or(Attempts::ForADay, Attempts::AtMost),
+        recovery: Recovery::new(),
         sharing: Sharing::new(if spec.own_transaction {
             SharingLimits::NONE
         } else {
             config.sharing()
         }),
-        counters: Arc::new(Counters::new(settings.broken_after)),
+        counters: Arc::new(Counters::new(settings.pause_after)),
     }))
 }
 
 fn monitor<Db: InboxDatabase>(
-    handlers: &[Arc<Registered<Db>>],
+    any_source: &Route<Db>,
     receivers: &[BrokerReceiver<Db>],
+    stop: CancellationToken,
 ) -> Monitor {
-    let consumers = handlers
-        .iter()
-        .map(|handler| (handler.consumer.clone(), Arc::clone(&handler.counters)));
+    let handlers = any_source.handlers.iter();
+    let consumers =
+        handlers.map(|handler| (handler.consumer.to_string(), Arc::clone(&handler.counters)));
+    let routes = receivers.iter().map(|receiver| &receiver.route);
+    let unrouted = routes
+        .chain([any_source])
+        .map(|route| (route.source.clone(), Arc::clone(&route.unrouted)));
     let sources = receivers
         .iter()
         .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.health)));
-    Monitor::new(consumers.collect(), sources.collect())
+    Monitor::new(
+        consumers.collect(),
+        unrouted.collect(),
+        sources.collect(),
+        stop,
+    )
 }

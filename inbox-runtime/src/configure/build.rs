@@ -14,7 +14,7 @@ use super::checks;
 use super::config::Config;
 use crate::connection::ClosedUnlessDone;
 use crate::inbox::Inbox;
-use crate::model::listens_to;
+use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
 use crate::operate::migrate_tables;
 use crate::receive::{Demands, Storable};
@@ -107,7 +107,10 @@ fn demands_on<Db: InboxDatabase>(
         .filter(|spec| listens_to(spec, name))
         .collect();
     let longest_timeout = handlers.iter().map(|spec| spec.timeout).max();
-    let most_attempts = handlers.iter().map(|spec| spec.max_attempts).max();
+    let most_attempts = handlers
+        .iter()
+        .map(|spec| spec.max_attempts.unwrap_or(FEW_ATTEMPTS))
+        .max();
     let stated = config.redelivery_windows.iter();
     let stated = stated.filter(|(source, _)| source == name);
     Demands {

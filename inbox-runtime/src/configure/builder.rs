@@ -16,7 +16,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// Starts the configuration of an inbox on the database of `pool`.
     ///
     /// The pool stays the application's: workers take a connection while they have messages and return it,
-    /// reset, when they idle. It must be large enough for the concurrency and one more.
+    /// reset, when they idle or a tenth of its `max_lifetime` has passed. It must be large enough for the concurrency and one more.
     ///
     /// On PostgreSQL every message begins with the session as the pool made it: settings and role that a handler
     /// changed are reset to what the pool's connection options and `after_connect` had set. Settings with a dot in
@@ -106,6 +106,17 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// the pool while it has work.
     pub const fn concurrency(mut self, workers: usize) -> Self {
         self.config.concurrency = Some(workers);
+        self
+    }
+
+    /// How many of the workers one consumer may have at once, from 1 to the [concurrency](Self::concurrency). The
+    /// default is all but one if there are other consumers, so that a slow one does not stop them.
+    ///
+    /// Consumers of one source still share its [prefetch](Self::prefetch), so none gets further ahead of the slowest.
+    pub fn consumer_concurrency(mut self, consumer: impl Into<String>, workers: usize) -> Self {
+        self.config
+            .consumer_concurrency
+            .insert(consumer.into(), workers);
         self
     }
 
@@ -270,11 +281,15 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// After how many messages in a row that used up their attempts, without one success between them, a
-    /// consumer makes no more dead letters until a message succeeds (default 25). It keeps a broken dependency
-    /// from draining a queue into the dead letters.
-    pub const fn broken_after(mut self, messages: u32) -> Self {
-        self.config.settings.broken_after = messages;
+    /// After how many refusals in a row, without a success between them, a handler or a source pauses (default 10;
+    /// `u32::MAX`: never). It keeps a mistake in a deploy from draining a queue into the dead letters.
+    ///
+    /// A refusal is a message that has no handler or no id, cannot be decoded, is rejected, has used up its attempts,
+    /// or keeps meeting a schema that does not fit. During a pause such messages stay unacked, and when they have
+    /// filled the [prefetch](Self::prefetch), the source delivers no more. One of them is tried each second, and any
+    /// success ends the pause. It is logged as an error and shown in [`Health`](crate::Health).
+    pub const fn pause_after(mut self, messages: u32) -> Self {
+        self.config.settings.pause_after = messages;
         self
     }
 

@@ -1,6 +1,6 @@
 //! What the builder was given, and the defaults that follow from it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use inbox_core::{HandlerOn, HandlerSpec, InboxDatabase, Requirements, Source, StateMap, Tables};
@@ -29,6 +29,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) tables: Tables,
     pub(super) migrate: bool,
     pub(super) concurrency: Option<usize>,
+    pub(super) consumer_concurrency: BTreeMap<String, usize>,
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) share_at_once: bool,
@@ -60,6 +61,7 @@ impl<Db: InboxDatabase> Config<Db> {
             tables: Tables::default(),
             migrate: false,
             concurrency: None,
+            consumer_concurrency: BTreeMap::new(),
             prefetch: None,
             messages_per_transaction: None,
             share_at_once: false,
@@ -83,6 +85,21 @@ impl<Db: InboxDatabase> Config<Db> {
 
     pub(super) fn concurrency(&self) -> usize {
         self.concurrency.or(Db::MAX_CONCURRENCY).unwrap_or(4)
+    }
+
+    /// Each once.
+    pub(super) fn consumers(&self) -> Vec<&'static str> {
+        let names: BTreeSet<_> = self.specs().map(|spec| spec.consumer).collect();
+        names.into_iter().collect()
+    }
+
+    /// By default all workers but one, which is left for the other consumers.
+    pub(super) fn workers_of(&self, consumer: &str) -> usize {
+        let has_others = self.specs().any(|spec| spec.consumer != consumer);
+        let by_default = self.concurrency().saturating_sub(has_others.into()).max(1);
+        self.consumer_concurrency
+            .get(consumer)
+            .map_or(by_default, |workers| *workers)
     }
 
     /// By default twice what can be in work.

@@ -4,12 +4,16 @@ use std::sync::Arc;
 
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, InboxDatabase};
 
+use super::attempts::Attempts;
+use super::recovery::Recovery;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
 use crate::observe::Counters;
 
 pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) consumer: ConsumerName,
+    /// Its consumer's lane in the queue.
+    pub(crate) lane: usize,
     pub(crate) spec: HandlerSpec,
     pub(crate) function: Box<dyn HandlerOn<Db>>,
     /// The text that begins its transactions.
@@ -17,6 +21,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     /// The same with a short claim timeout, for when all other workers wait.
     pub(crate) begin_exclusive: Arc<str>,
     pub(crate) retry: RetryPolicy,
+    pub(crate) attempts: Attempts,
+    pub(crate) recovery: Recovery,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
 }

@@ -1,80 +1,37 @@
-//! A job is one delivery from its receipt until it is settled; it has a task for each consumer that takes it.
+//! A job is one consumer's part of a delivery.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Settle, SettleToken};
-use smallvec::SmallVec;
-use tokio::sync::OwnedSemaphorePermit;
+use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId};
 
+use super::attempts::FEW_ATTEMPTS;
 use super::handler::Registered;
-use super::outcome::{Finished, Outcome, Retry};
+use super::outcome::{Outcome, Retry};
+use super::receipt::{Receipt, Stored};
 use super::route::Route;
+use crate::observe::Counters;
 use crate::wait::{Ordered, OrderingKey, backoff};
+
+/// The lane of the jobs that have no handler. Those of the consumers follow.
+pub(crate) const UNROUTED_LANE: usize = 0;
 
 pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) envelope: Envelope,
     pub(crate) route: Arc<Route<Db>>,
-    pub(crate) receipt: Receipt,
-    pub(crate) token: SettleToken,
+    pub(crate) receipt: Arc<Receipt>,
+    /// Or why there is none.
+    pub(crate) handler: Result<Arc<Registered<Db>>, String>,
     pub(crate) ordering_key: Option<OrderingKey>,
-    /// Whether an attempt may have begun before, and may have killed its process.
-    pub(crate) is_redelivered: bool,
-    /// None at all for a type that is ignored.
-    pub(crate) tasks: SmallVec<[Task<Db>; 1]>,
-    /// The task whose turn it is. A pass through the steps works on one task.
-    pub(crate) current: usize,
     /// The largest group that it may join. A [fresh](Self::is_fresh) job joins any.
     pub(crate) group_limit: Option<usize>,
-}
-
-/// Where and when a delivery was received.
-pub(crate) struct Receipt {
-    pub(crate) at: Instant,
-    pub(crate) settle: Arc<dyn Settle>,
-    /// `None` for what a broker delivered.
-    pub(crate) stored: Option<Stored>,
-    /// Its place in the prefetch.
-    _slot: OwnedSemaphorePermit,
-}
-
-impl Receipt {
-    pub(crate) fn new(
-        settle: Arc<dyn Settle>,
-        slot: OwnedSemaphorePermit,
-        stored: Option<Stored>,
-    ) -> Self {
-        Self {
-            at: Instant::now(),
-            settle,
-            stored,
-            _slot: slot,
-        }
-    }
-
-    /// The consumer for which the message waited in the database.
-    pub(crate) fn stored_for(&self) -> Option<&str> {
-        self.stored.as_ref()?.consumer.as_deref()
-    }
-}
-
-/// What the row says of a message that waited in the database.
-pub(crate) struct Stored {
-    /// `None`: it goes to whoever takes its type.
-    pub(crate) consumer: Option<String>,
-    /// The id under which that consumer claims it, whatever the configuration says by now.
-    pub(crate) id: Option<MessageId>,
-    /// Why the row is no message any more.
-    pub(crate) unreadable: Option<String>,
-}
-
-/// One consumer's part of a job.
-pub(crate) struct Task<Db: InboxDatabase> {
-    /// Or why there is none, which makes the message a dead letter.
-    pub(crate) handler: Result<Arc<Registered<Db>>, String>,
     pub(crate) status: Status,
+    /// When it first failed or was refused, as far as known.
+    pub(crate) failing_since: Option<Instant>,
     /// Conflicts since the last counted failure.
     pub(crate) conflicts: u32,
+    /// Runs in a row in which its connection failed, and no other is known to have.
+    pub(crate) lost_connections: u32,
     /// Tries that failed through no fault of the message.
     pub(crate) uncounted_tries: u32,
     /// Whether the database is known to count anything against it.
@@ -91,15 +48,30 @@ pub(crate) struct Task<Db: InboxDatabase> {
 pub(crate) enum Status {
     Open,
     Waiting { until: Instant, why: Retry },
-    Finished(Finished),
+    Finished,
 }
 
-impl<Db: InboxDatabase> Task<Db> {
-    pub(crate) const fn new(handler: Result<Arc<Registered<Db>>, String>) -> Self {
+impl<Db: InboxDatabase> Job<Db> {
+    pub(crate) fn new(
+        envelope: Envelope,
+        route: Arc<Route<Db>>,
+        receipt: Arc<Receipt>,
+        handler: Result<Arc<Registered<Db>>, String>,
+    ) -> Self {
         Self {
+            ordering_key: handler
+                .as_ref()
+                .ok()
+                .and_then(|handler| route.ordering_key(&envelope, handler)),
+            group_limit: receipt.is_redelivered.then_some(1),
+            envelope,
+            route,
+            receipt,
             handler,
             status: Status::Open,
+            failing_since: None,
             conflicts: 0,
+            lost_connections: 0,
             uncounted_tries: 0,
             has_counts: false,
             has_open_start: false,
@@ -108,16 +80,52 @@ impl<Db: InboxDatabase> Task<Db> {
         }
     }
 
-    /// Whether only this process knows of something that still has to be written.
-    pub(crate) const fn has_unwritten_state(&self) -> bool {
-        self.has_open_start || self.in_doubt.is_some() || self.park_until.is_some()
+    /// Those of its handler, or else of its source.
+    pub(crate) fn counters(&self) -> &Counters {
+        self.handler
+            .as_ref()
+            .map_or(&self.route.unrouted, |handler| &handler.counters)
     }
 
-    fn is_due(&self) -> bool {
-        match self.status {
-            Status::Open => true,
-            Status::Waiting { until, .. } => until <= Instant::now(),
-            Status::Finished(_) => false,
+    /// Whether it would be one of too many refusals in a row.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.counters().refusals.is_paused() && !self.is_among_good()
+    }
+
+    pub(crate) fn note_refusal(&self) {
+        if !self.is_among_good() {
+            self.counters().refusals.note_refusal();
+        }
+    }
+
+    /// Whether others have succeeded while it kept failing. Then it is a bad message, however many end with it.
+    fn is_among_good(&self) -> bool {
+        let refusals = &self.counters().refusals;
+        self.failing_since
+            .is_some_and(|since| refusals.has_succeeded_since(since))
+    }
+
+    /// Whether it runs now. Ends a wait that is over; of the jobs that are paused, one at a time gets a turn.
+    pub(crate) fn take_turn(&mut self) -> bool {
+        if let Status::Waiting { until, why } = self.status
+            && until <= Instant::now()
+        {
+            let refusals = &self.counters().refusals;
+            if why == Retry::Paused && self.is_paused() && !refusals.probe.take_turn() {
+                self.wait(why);
+            } else {
+                self.status = Status::Open;
+            }
+        }
+        self.status == Status::Open
+    }
+
+    pub(crate) fn record(&mut self, outcome: Outcome) {
+        match outcome {
+            Ok(_) => self.status = Status::Finished,
+            Err(Retry::Requeue) => {}
+            Err(Retry::Regroup(limit)) => self.group_limit = Some(limit),
+            Err(why) => self.wait(why),
         }
     }
 
@@ -131,6 +139,10 @@ impl<Db: InboxDatabase> Task<Db> {
                 self.conflicts += 1;
                 backoff::conflict(self.conflicts)
             }
+            Retry::Paused => {
+                self.failing_since.get_or_insert_with(Instant::now);
+                backoff::paused()
+            }
             _ => {
                 self.uncounted_tries = self.uncounted_tries.saturating_add(1);
                 match why {
@@ -139,54 +151,24 @@ impl<Db: InboxDatabase> Task<Db> {
                 }
             }
         };
+        self.group_limit = Some(1);
         let until = Instant::now() + delay;
         self.status = Status::Waiting { until, why };
     }
-}
 
-impl<Db: InboxDatabase> Job<Db> {
-    /// Moves on to the next task that is due. After the last it returns `false` and starts over.
-    pub(crate) fn advance_to_due_task(&mut self) -> bool {
-        let due = (self.current..self.tasks.len()).find(|task| self.tasks[*task].is_due());
-        self.current = due.unwrap_or(0);
-        due.is_some()
-    }
-
-    /// The task that [`advance_to_due_task`](Self::advance_to_due_task) found.
-    pub(crate) fn task(&self) -> &Task<Db> {
-        &self.tasks[self.current]
-    }
-
-    pub(crate) fn task_mut(&mut self) -> &mut Task<Db> {
-        &mut self.tasks[self.current]
-    }
-
-    /// Records the outcome of the current task. One that is to be tried again at once stays the current one.
-    pub(crate) fn record(&mut self, outcome: Outcome) {
-        match outcome {
-            Err(Retry::Requeue) => {}
-            Err(Retry::Regroup(limit)) => self.group_limit = Some(limit),
-            Err(why) => {
-                self.task_mut().wait(why);
-                self.group_limit = Some(1);
-                self.current += 1;
-            }
-            Ok(finished) => {
-                self.task_mut().status = Status::Finished(finished);
-                self.current += 1;
-            }
-        }
-    }
-
-    /// What was finished may not be durable: every task runs again.
+    /// What was finished may not be durable: it runs again, if a claim had a part in it.
     pub(crate) fn reopen(&mut self) {
-        self.group_limit = Some(1);
-        for task in &mut self.tasks {
-            task.status = Status::Open;
+        if self.handler.is_ok() || self.receipt.stored.is_some() {
+            (self.status, self.group_limit) = (Status::Open, Some(1));
         }
     }
 
-    /// Whether it has one consumer and no past.
+    /// Whether only this process knows of something that still has to be written.
+    pub(crate) const fn has_unwritten_state(&self) -> bool {
+        self.has_open_start || self.in_doubt.is_some() || self.park_until.is_some()
+    }
+
+    /// Whether it has no past.
     pub(crate) const fn is_fresh(&self) -> bool {
         self.group_limit.is_none()
     }
@@ -200,26 +182,26 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Whether the delivery can no longer be settled, so that the broker sends another.
     pub(crate) fn is_void(&self) -> bool {
-        self.receipt.settle.is_void(&self.token)
+        self.receipt.settle.is_void(&self.receipt.token)
     }
 
     /// Whether the broker can take the delivery back for this delay at no cost.
     pub(crate) fn broker_can_delay(&self, delay: Duration, why: Retry) -> bool {
         let capabilities = &self.route.capabilities;
         let is_free = match why {
-            Retry::Failed(_) => true,
-            Retry::Conflict => false,
+            Retry::Failed(_) => self.has_deliveries_left(),
+            Retry::Conflict | Retry::LostConnection | Retry::Paused => false,
             // A broker that counts hand-backs would in the end drop a message that is not to blame.
             _ => !capabilities.counts_hand_backs,
         };
-        // Once one consumer has stored the message, the others finish here and it is acked.
-        let is_stored = self.tasks.iter().any(|task| {
-            matches!(
-                task.status,
-                Status::Finished(Finished::DeadLetter | Finished::Parked)
-            )
-        });
-        is_free && !is_stored && capabilities.longest_delay >= Some(delay)
+        // A hand-back would be one for the other consumers too.
+        is_free && self.receipt.jobs == 1 && capabilities.longest_delay >= Some(delay)
+    }
+
+    /// Whether it may go back to its broker once more. One that counts deliveries is trusted with a few.
+    pub(crate) fn has_deliveries_left(&self) -> bool {
+        !self.route.capabilities.counts_hand_backs
+            || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
     }
 
     /// For how long it may still wait unsettled: until half the broker's window, since the next pass needs time too.
@@ -232,6 +214,12 @@ impl<Db: InboxDatabase> Job<Db> {
 }
 
 impl<Db: InboxDatabase> Ordered for Job<Db> {
+    fn lane(&self) -> usize {
+        self.handler
+            .as_ref()
+            .map_or(UNROUTED_LANE, |handler| handler.lane)
+    }
+
     fn ordering_key(&self) -> Option<OrderingKey> {
         self.ordering_key
     }

@@ -1,19 +1,25 @@
 //! The things that the stages pass to each other and share. Data, no tasks.
 
+mod attempts;
 mod context;
 mod handler;
 mod job;
 mod outcome;
+mod receipt;
+mod recovery;
 mod retry;
 mod route;
 mod settings;
 mod sharing;
 mod wording;
 
+pub(crate) use attempts::{Attempts, FEW_ATTEMPTS, Spent};
 pub(crate) use context::{Context, Identity};
 pub(crate) use handler::{Registered, listens_to};
-pub(crate) use job::{Job, Receipt, Status, Stored, Task};
+pub(crate) use job::{Job, Status, UNROUTED_LANE};
 pub(crate) use outcome::{Finished, Outcome, Retry};
+pub(crate) use receipt::{Receipt, Stored};
+pub(crate) use recovery::Recovery;
 pub use retry::RetryPolicy;
 pub(crate) use route::Route;
 pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};

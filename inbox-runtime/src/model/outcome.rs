@@ -22,6 +22,10 @@ pub(crate) enum Retry {
     Failed(Duration),
     /// It conflicted with another transaction: soon, from memory.
     Conflict,
+    /// Its connection failed: from memory, which knows how often.
+    LostConnection,
+    /// It was refused like all before it: kept in hand until one succeeds.
+    Paused,
     /// Another process works on a copy.
     InProgressElsewhere,
     /// The database or the configuration failed: after this delay, or the usual back-off.

@@ -46,8 +46,8 @@ impl RetryPolicy {
         self
     }
 
-    /// How often a handler is run before a transient database error (a serialization failure, a deadlock, a
-    /// busy database) counts as its failure (default 5, at least 1).
+    /// How often a handler is run in quick succession when it meets conflicts: a serialization failure, a deadlock, a
+    /// busy database (default 5, at least 1). Then its message waits at least the first delay. No attempt is counted.
     #[must_use]
     pub const fn transient_runs(mut self, runs: u32) -> Self {
         self.transient_runs = runs;

@@ -3,9 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId};
+use inbox_core::{
+    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy,
+};
 
 use super::handler::Registered;
+use crate::observe::Counters;
+use crate::wait::OrderingKey;
 
 pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) source: String,
@@ -16,6 +20,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) handlers: Vec<Arc<Registered<Db>>>,
     /// Types that are acked without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
+    /// What became of the messages that no handler takes.
+    pub(crate) unrouted: Arc<Counters>,
 }
 
 impl<Db: InboxDatabase> Route<Db> {
@@ -29,7 +35,18 @@ impl<Db: InboxDatabase> Route<Db> {
             id_scope: self.id_scope.clone(),
             handlers: self.handlers.clone(),
             ignored: Arc::clone(&self.ignored),
+            unrouted: Arc::clone(&self.unrouted),
         }
+    }
+
+    pub(super) fn ordering_key(
+        &self,
+        envelope: &Envelope,
+        handler: &Registered<Db>,
+    ) -> Option<OrderingKey> {
+        let by_source = self.capabilities.orders_by_key.then_some(OrderBy::Key);
+        let key = envelope.ordering_key(handler.spec.order_by.or(by_source)?)?;
+        Some(OrderingKey::of(&key))
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {

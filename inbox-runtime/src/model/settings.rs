@@ -16,7 +16,7 @@ pub(crate) struct Settings {
     pub(crate) poll_interval: Duration,
     pub(crate) retention: Duration,
     pub(crate) retry: RetryPolicy,
-    pub(crate) broken_after: u32,
+    pub(crate) pause_after: u32,
     pub(crate) ack_after_flush: bool,
     pub(crate) dead_letter_collisions: bool,
     pub(crate) behind_pooler: bool,
@@ -33,7 +33,7 @@ impl Default for Settings {
             // With its defaults Kafka keeps a record for up to 14 days.
             retention: Duration::from_secs(15 * 24 * 60 * 60),
             retry: RetryPolicy::default(),
-            broken_after: 25,
+            pause_after: 10,
             ack_after_flush: false,
             dead_letter_collisions: false,
             behind_pooler: false,

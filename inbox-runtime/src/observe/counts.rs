@@ -3,6 +3,11 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
+use super::refusals::Refusals;
+
+/// After so many failed tries in a row somebody should look.
+const FAILING_AFTER: u32 = 10;
+
 /// How often messages had each outcome since the inbox was built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -25,6 +30,10 @@ pub struct Counts {
     pub infrastructure: u64,
     /// Nobody knew what became of a COMMIT. Counts nothing against the message.
     pub unknown_commits: u64,
+    /// Another payload came under an id that was processed or parked already.
+    pub collisions: u64,
+    /// The database did not take it as a dead letter or to be parked. It stays unacked, and that is tried again.
+    pub not_stored: u64,
 }
 
 impl Counts {
@@ -45,6 +54,8 @@ impl Counts {
             in_progress_elsewhere: sum(Event::InProgressElsewhere),
             infrastructure: sum(Event::Infrastructure),
             unknown_commits: sum(Event::UnknownCommit),
+            collisions: sum(Event::Collision),
+            not_stored: sum(Event::NotStored),
         }
     }
 }
@@ -61,39 +72,39 @@ pub(crate) enum Event {
     InProgressElsewhere,
     Infrastructure,
     UnknownCommit,
+    Collision,
+    NotStored,
 }
 
-/// The counts of one handler.
+/// The counts of one handler, or of the messages of one source that no handler takes.
 #[derive(Debug)]
 pub(crate) struct Counters {
-    events: [AtomicU64; Event::UnknownCommit as usize + 1],
-    /// How many messages used up their attempts since the last success.
-    exhausted_in_a_row: AtomicU32,
-    broken_after: u32,
+    events: [AtomicU64; Event::NotStored as usize + 1],
+    failed_in_a_row: AtomicU32,
+    pub(crate) refusals: Refusals,
 }
 
 impl Counters {
-    pub(crate) fn new(broken_after: u32) -> Self {
+    pub(crate) fn new(pause_after: u32) -> Self {
         Self {
             events: Default::default(),
-            exhausted_in_a_row: AtomicU32::new(0),
-            broken_after,
+            failed_in_a_row: AtomicU32::new(0),
+            refusals: Refusals::new(pause_after),
         }
     }
 
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].fetch_add(1, Relaxed);
-        if event == Event::Processed {
-            self.exhausted_in_a_row.store(0, Relaxed);
+        match event {
+            Event::Processed | Event::DeadLetter => self.failed_in_a_row.store(0, Relaxed),
+            Event::Failure | Event::Infrastructure => {
+                _ = self.failed_in_a_row.fetch_add(1, Relaxed)
+            }
+            _ => {}
         }
     }
 
-    pub(crate) fn note_exhausted(&self) {
-        self.exhausted_in_a_row.fetch_add(1, Relaxed);
-    }
-
-    /// Whether so many messages failed in a row that the handler, not the messages, is to blame.
-    pub(crate) fn seems_broken(&self) -> bool {
-        self.exhausted_in_a_row.load(Relaxed) >= self.broken_after
+    pub(super) fn is_failing(&self) -> bool {
+        self.failed_in_a_row.load(Relaxed) >= FAILING_AFTER
     }
 }

@@ -1,4 +1,4 @@
-//! Whether database and sources can be reached.
+//! Shall this instance get traffic, and must somebody look?
 
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,29 +6,53 @@ use std::time::{Duration, Instant};
 
 use inbox_core::FailureText;
 
-/// Whether an inbox can do its work.
+/// The state of an inbox. [`is_ready`](Self::is_ready) and [`needs_attention`](Self::needs_attention) sum it up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
+    /// Whether its shutdown has begun, or is over.
+    pub is_stopping: bool,
     /// The database.
     pub database: Condition,
     /// Each source by its name.
     pub sources: Vec<(String, Condition)>,
-    /// Consumers so many of whose messages failed in a row that they make no more dead letters
-    /// ([`broken_after`](crate::InboxBuilder::broken_after)).
-    pub broken_consumers: Vec<String>,
+    /// Sources that deliver nothing but types that no handler takes
+    /// ([`pause_after`](crate::InboxBuilder::pause_after)).
+    pub paused_sources: Vec<String>,
+    /// Consumers with a handler that refuses every message ([`pause_after`](crate::InboxBuilder::pause_after)).
+    pub paused_consumers: Vec<String>,
+    /// Consumers with a handler whose last ten tries all failed, as when a partner is away.
+    pub failing_consumers: Vec<String>,
+    /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
+    /// privilege, a dead letter that cannot be stored.
+    pub fault: Option<String>,
 }
 
 impl Health {
-    /// Whether anything is not as it should be. Nothing is lost meanwhile: what cannot be done now waits.
+    /// Shall this instance get traffic? Yes if it reaches its database and its sources, and is not stopping.
+    ///
+    /// What handlers do plays no part: a partner that is away would take all instances out at once.
     #[must_use]
-    pub fn is_degraded(&self) -> bool {
-        self.database != Condition::Up
-            || self
-                .sources
-                .iter()
-                .any(|(_, source)| *source != Condition::Up)
-            || !self.broken_consumers.is_empty()
+    pub fn is_ready(&self) -> bool {
+        !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
+    }
+
+    /// Must somebody look? Yes if anything is down, paused, failing or at fault; not for starting or stopping.
+    ///
+    /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
+    #[must_use]
+    pub fn needs_attention(&self) -> bool {
+        self.servers()
+            .any(|server| matches!(server, Condition::Down { .. }))
+            || !self.paused_sources.is_empty()
+            || !self.paused_consumers.is_empty()
+            || !self.failing_consumers.is_empty()
+            || self.fault.is_some()
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &Condition> {
+        let sources = self.sources.iter().map(|(_, source)| source);
+        sources.chain([&self.database])
     }
 }
 

@@ -4,6 +4,7 @@ mod clock;
 mod counts;
 mod health;
 mod monitor;
+mod refusals;
 mod step;
 
 pub(crate) use clock::Clock;
@@ -12,6 +13,7 @@ pub(crate) use counts::{Counters, Event};
 pub(crate) use health::Watched;
 pub use health::{Condition, Health};
 pub use monitor::Monitor;
+pub(crate) use refusals::Every;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;

@@ -1,12 +1,19 @@
 //! What an inbox has done, and whether it can do its work now.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use inbox_core::ConsumerName;
+use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
 use super::health::{Health, Watched};
+
+/// For how long a fault is shown. One that lasts is met again sooner.
+const FAULT_SHOWN: Duration = Duration::from_secs(60);
+
+type Named<T> = Vec<(String, Arc<T>)>;
 
 /// Counts and health of a running [`Inbox`](crate::Inbox), for metrics and readiness probes.
 ///
@@ -17,7 +24,7 @@ use super::health::{Health, Watched};
 /// # async fn run(inbox: inbox_runtime::Inbox<sqlx::Postgres>) {
 /// let monitor = inbox.monitor();
 /// let running = tokio::spawn(inbox.run_until(std::future::pending()));
-/// if monitor.health().is_degraded() {
+/// if monitor.health().needs_attention() {
 ///     eprintln!("{:?}, {:?}", monitor.health(), monitor.total());
 /// }
 /// # let _ = running.await;
@@ -27,22 +34,30 @@ use super::health::{Health, Watched};
 pub struct Monitor(Arc<State>);
 
 struct State {
-    consumers: Vec<(ConsumerName, Arc<Counters>)>,
-    unrouted: Counters,
+    /// Each handler, by its consumer.
+    consumers: Named<Counters>,
+    /// What no handler takes, by its source.
+    unrouted: Named<Counters>,
     database: Watched,
-    sources: Vec<(String, Arc<Watched>)>,
+    sources: Named<Watched>,
+    fault: Mutex<Option<(Instant, String)>>,
+    stop: CancellationToken,
 }
 
 impl Monitor {
     pub(crate) fn new(
-        consumers: Vec<(ConsumerName, Arc<Counters>)>,
-        sources: Vec<(String, Arc<Watched>)>,
+        consumers: Named<Counters>,
+        unrouted: Named<Counters>,
+        sources: Named<Watched>,
+        stop: CancellationToken,
     ) -> Self {
         Self(Arc::new(State {
             consumers,
-            unrouted: Counters::new(u32::MAX),
+            unrouted,
             database: Watched::default(),
             sources,
+            fault: Mutex::default(),
+            stop,
         }))
     }
 
@@ -60,32 +75,27 @@ impl Monitor {
     /// What became of all messages, those that no handler takes included. A message counts once for each consumer.
     #[must_use]
     pub fn total(&self) -> Counts {
-        let handlers = self.0.consumers.iter().map(|(_, counters)| &**counters);
-        Counts::sum(handlers.chain([&self.0.unrouted]))
+        let all = self.0.consumers.iter().chain(&self.0.unrouted);
+        Counts::sum(all.map(|(_, counters)| &**counters))
     }
 
     /// Whether the inbox can do its work now.
     #[must_use]
     pub fn health(&self) -> Health {
-        let State {
-            consumers,
-            database,
-            sources,
-            ..
-        } = &*self.0;
-        let mut broken_consumers: Vec<String> = consumers
-            .iter()
-            .filter(|(_, counters)| counters.seems_broken())
-            .map(|(consumer, _)| consumer.as_str().to_owned())
-            .collect();
-        broken_consumers.dedup();
+        let state = &*self.0;
+        let is_paused = |counters: &Counters| counters.refusals.is_paused();
+        let sources = state.sources.iter();
+        let fault = self.fault().clone();
         Health {
-            database: database.condition(),
+            is_stopping: state.stop.is_cancelled(),
+            database: state.database.condition(),
             sources: sources
-                .iter()
                 .map(|(name, source)| (name.clone(), source.condition()))
                 .collect(),
-            broken_consumers,
+            paused_sources: names(&state.unrouted, is_paused),
+            paused_consumers: names(&state.consumers, is_paused),
+            failing_consumers: names(&state.consumers, Counters::is_failing),
+            fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
 
@@ -93,10 +103,21 @@ impl Monitor {
         &self.0.database
     }
 
-    /// The counts of messages that no handler takes.
-    pub(crate) fn unrouted(&self) -> &Counters {
-        &self.0.unrouted
+    /// Logs a fault that a person has to repair, and shows it in the health.
+    pub(crate) fn report_fault(&self, what: &str, error: &str) {
+        tracing::error!(error, "{what}; the message is tried again");
+        *self.fault() = Some((Instant::now(), format!("{what}: {error}")));
     }
+
+    fn fault(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+        self.0.fault.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn names(all: &Named<Counters>, is_meant: fn(&Counters) -> bool) -> Vec<String> {
+    let meant = all.iter().filter(|(_, counters)| is_meant(counters));
+    let names: BTreeSet<_> = meant.map(|(name, _)| name.clone()).collect();
+    names.into_iter().collect()
 }
 
 impl fmt::Debug for Monitor {
@@ -115,25 +136,22 @@ mod tests {
 
     #[test]
     fn handlers_of_one_consumer_are_counted_together() {
-        let consumer = |name| ConsumerName::new(name).unwrap();
-        let handlers = [
-            Arc::new(Counters::new(u32::MAX)),
-            Arc::new(Counters::new(u32::MAX)),
-        ];
-        let consumers = handlers
-            .iter()
-            .map(|counters| (consumer("billing"), Arc::clone(counters)))
-            .collect();
-        let monitor = Monitor::new(consumers, vec![("orders".to_owned(), Arc::default())]);
-        for counters in &handlers {
-            counters.count(Event::Processed);
-            counters.count(Event::Failure);
-        }
-        monitor.unrouted().count(Event::DeadLetter);
+        let counted = |name: &str, events: &[Event]| {
+            let counters = Counters::new(u32::MAX);
+            events.iter().for_each(|event| counters.count(*event));
+            (name.to_owned(), Arc::new(counters))
+        };
+        let handler = || counted("billing", &[Event::Processed, Event::Failure]);
+        let monitor = Monitor::new(
+            vec![handler(), handler()],
+            vec![counted("orders", &[Event::DeadLetter])],
+            Vec::new(),
+            CancellationToken::new(),
+        );
         let counts = monitor.consumer("billing").unwrap();
         assert_eq!((counts.processed, counts.failures), (2, 2));
         assert_eq!(monitor.total().dead_letters, 1);
         assert_eq!(monitor.consumer("other"), None);
-        assert!(monitor.health().is_degraded(), "nothing was reached yet");
+        assert!(!monitor.health().is_ready(), "nothing was reached yet");
     }
 }

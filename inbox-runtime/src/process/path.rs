@@ -24,7 +24,7 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(cx: Arc<Context<Db>>, number: 
         let jobs = match work {
             Work::Group(group) => process(worker, group).await,
             Work::Refused(job, why) => refuse(worker, job, why).await,
-            Work::NothingDue(job) => Jobs::from_buf([job]),
+            Work::NotDue(job) => Jobs::from_buf([job]),
         };
         settle(worker, jobs).await;
     }
@@ -65,12 +65,9 @@ async fn process<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, mut group: Grou
     let outcome = outcome.unwrap_or_else(|_| {
         tracing::error!("the delivery path panicked; the messages are tried again");
         worker.put_back_next();
-        let tries = group.members[0]
-            .job
-            .task()
-            .uncounted_tries
-            .saturating_add(1);
+        let tries = group.members[0].job.uncounted_tries.saturating_add(1);
         Err(Retry::Infrastructure(Some(backoff::misconfigured(tries))))
     });
-    group.finish(worker.cx, outcome)
+    worker.witness = None;
+    group.finish(outcome)
 }

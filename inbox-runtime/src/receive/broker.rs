@@ -8,7 +8,7 @@ use inbox_core::{Assignment, InboxDatabase, Source, SourceError};
 use super::demands::Demands;
 use super::prefetch::Prefetch;
 use super::routing;
-use crate::model::{Context, Receipt, Route};
+use crate::model::{Context, Route};
 use crate::observe::Watched;
 use crate::wait::backoff;
 
@@ -86,9 +86,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let Some(slot) = prefetch.slot().await else {
                 break;
             };
-            let receipt = Receipt::new(Arc::clone(&assignment.settle), slot, None);
-            cx.queue
-                .push(routing::job(Arc::clone(&route), delivery, receipt));
+            let settle = Arc::clone(&assignment.settle);
+            routing::enqueue(cx, &route, delivery, settle, slot, None);
         }
         let stopped = tokio::time::timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
         if stopped.is_err() {

@@ -3,10 +3,12 @@
 //! To the other stages it is one more source. A lease stands for the delivery: if the process dies, the lease runs out
 //! and the message comes again.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use inbox_core::{
     Capabilities, Delivery, Envelope, ErrorClass, InboxDatabase, LeaseTerms, LeasedMessage,
     MessageId,
@@ -17,7 +19,7 @@ use super::leases::Leases;
 use super::prefetch::Prefetch;
 use super::routing;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
-use crate::model::{Context, Job, Receipt, Route, Stored};
+use crate::model::{Context, Route, Stored};
 use crate::observe::Clock;
 use crate::wait::backoff;
 
@@ -31,15 +33,29 @@ pub(crate) struct DatabaseReceiver<Db: InboxDatabase> {
     /// For sources that are no longer configured.
     any_source: Route<Db>,
     leases: Arc<Leases<Db>>,
-    prefetch: Prefetch,
+    /// One for each consumer, so that a slow one leaves room for the others; `""` for what goes by its type.
+    prefetch: BTreeMap<String, Prefetch>,
+    /// Consumers that work again, and since when, until all their messages are woken.
+    recovered: BTreeMap<String, Instant>,
+    /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
+    redated: Option<u64>,
     /// What this process is called in the rows that it leases.
     name: String,
 }
 
-/// When to poll again.
-enum Again {
-    After(Duration),
-    WhenThereIsRoom,
+/// When to poll again: after a pause, or as soon as one of the consumers that are full has room.
+struct Again {
+    after: Duration,
+    full: Vec<String>,
+}
+
+impl Again {
+    const fn after(pause: Duration) -> Self {
+        Self {
+            after: pause,
+            full: Vec::new(),
+        }
+    }
 }
 
 impl<Db: InboxDatabase> DatabaseReceiver<Db> {
@@ -54,22 +70,31 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
             .counts_hand_backs(false)
             .settle_window(cx.lease);
         let routes = routes.map(|route| Arc::new(route.with(capabilities.clone())));
+        let consumers = any_source
+            .handlers
+            .iter()
+            .map(|handler| handler.consumer.as_str());
+        let prefetch = |consumer: &str| (consumer.to_owned(), Prefetch::new(cx.prefetch));
         Self {
             routes: routes.map(|route| (route.source.clone(), route)).collect(),
             any_source: any_source.with(capabilities),
             leases: Arc::new(Leases::new(cx.pool.clone(), Arc::clone(&cx.layout))),
-            prefetch: Prefetch::new(cx.prefetch),
+            prefetch: consumers.chain([""]).map(prefetch).collect(),
+            recovered: BTreeMap::new(),
+            redated: None,
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
             cx,
         }
     }
 
     /// Runs until the shutdown, and then until every lease is settled.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         // Only the end of the grace period interrupts a poll: what it leases would wait for the lease to run out.
-        let cut_off = &self.cx.cut_off;
+        let cut_off = self.cx.cut_off.clone();
         cut_off.run_until_cancelled(self.poll_until_stopped()).await;
-        self.prefetch.all_settled().await;
+        for prefetch in self.prefetch.values() {
+            prefetch.all_settled().await;
+        }
         let catching_up = async {
             while self.leases.catch_up().await.is_err() {
                 tokio::time::sleep(backoff::reconnect(1)).await;
@@ -80,12 +105,11 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
             .await;
     }
 
-    async fn poll_until_stopped(&self) {
-        let cx = &self.cx;
+    async fn poll_until_stopped(&mut self) {
+        let cx = Arc::clone(&self.cx);
         let mut failures = 0_u32;
-        let mut redated = None;
         while !cx.stop.is_cancelled() {
-            let again = match limited(STATEMENT_LIMIT, "the poll", self.poll(&mut redated)).await {
+            let again = match limited(STATEMENT_LIMIT, "the poll", self.poll()).await {
                 Ok(None) => return,
                 Ok(Some(again)) => {
                     failures = 0;
@@ -94,7 +118,7 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
                 }
                 // SQLite's one writer is busy.
                 Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-                    Again::After(cx.settings.poll_interval)
+                    Again::after(cx.settings.poll_interval)
                 }
                 Err(error) => {
                     failures = failures.saturating_add(1);
@@ -104,80 +128,99 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
                         error = &error as &dyn std::error::Error,
                         "the messages that wait in the database cannot be read; trying again"
                     );
-                    Again::After(backoff::reconnect(failures))
+                    Again::after(backoff::reconnect(failures))
                 }
             };
-            match again {
-                Again::After(pause) => tokio::select! {
-                    _ = cx.pause(pause) => {}
-                    () = cx.parked.notified() => {}
-                },
-                Again::WhenThereIsRoom => tokio::select! {
-                    _ = cx.pause(cx.settings.poll_interval) => {}
-                    _ = self.prefetch.slot() => {}
-                },
+            let full = again
+                .full
+                .iter()
+                .filter_map(|consumer| self.prefetch.get(consumer));
+            let mut room: FuturesUnordered<_> = full.map(Prefetch::slot).collect();
+            tokio::select! {
+                _ = cx.pause(again.after) => {}
+                () = cx.parked.notified() => {}
+                Some(_) = room.next() => {}
             }
         }
     }
 
     /// Leases and queues what is due, as far as there is room. `None`: the shutdown came first.
-    ///
-    /// The first poll, and the first after each jump of the clock, corrects dates; `redated` counts those jumps.
-    async fn poll(&self, redated: &mut Option<u64>) -> Result<Option<Again>, sqlx::Error> {
-        let (cx, statements) = (&self.cx, self.cx.layout.statements());
+    async fn poll(&mut self) -> Result<Option<Again>, sqlx::Error> {
+        let cx = Arc::clone(&self.cx);
+        let statements = cx.layout.statements();
         self.leases.catch_up().await?;
         let Some(conn) = cx.unless_stopped(cx.pool.acquire()).await else {
             return Ok(None);
         };
         let mut conn = ClosedUnlessDone::new(conn?);
+        self.wake(&mut conn.conn).await?;
+        let all = self.prefetch.keys().map(String::as_str);
+        let free = |consumer: &&str| self.prefetch.get(*consumer).map_or(0, Prefetch::free);
+        let (full, with_room): (Vec<_>, Vec<_>) = all.partition(|consumer| free(consumer) == 0);
         let terms = LeaseTerms {
-            consumers: &self.consumers(),
+            consumers: &with_room,
             worker: &self.name,
             duration: cx.lease,
-            most: self.prefetch.free(),
+            most: with_room.iter().map(free).min().unwrap_or(1),
         };
-        let leased = match terms.most {
-            0 => Vec::new(),
-            _ => Db::lease(&mut conn.conn, statements, &terms).await?,
-        };
-        let is_full = leased.len() >= terms.most;
+        let leased = Db::lease(&mut conn.conn, statements, &terms).await?;
+        let may_be_more = leased.len() >= terms.most;
         for message in leased {
-            if let Some(slot) = self.prefetch.slot().await {
-                cx.queue.push(self.job(message, slot));
+            if let Some(prefetch) = self.prefetch.get(&message.consumer)
+                && let Some(slot) = prefetch.slot().await
+            {
+                self.enqueue(message, slot);
             }
         }
-        // Asked without room too: the health report wants to know whether the database answers.
         let asking = Db::next_due(&mut conn.conn, statements, terms.consumers);
         let Some((now, due)) = cx.unless_stopped(asking).await.transpose()? else {
             return Ok(None);
         };
         cx.clock.note(now);
         let jumps = Some(cx.clock.jumps());
-        if *redated != jumps {
+        if self.redated != jumps {
             Db::redate(&mut conn.conn, statements, Clock::TOLERANCE).await?;
-            *redated = jumps;
+            self.redated = jumps;
         }
         conn.done();
-        if is_full {
-            return Ok(Some(Again::WhenThereIsRoom));
+        if may_be_more {
+            return Ok(Some(Again::after(Duration::ZERO)));
         }
         let pause = due.unwrap_or(Duration::MAX).max(SHORTEST_PAUSE);
-        Ok(Some(Again::After(pause.min(cx.settings.poll_interval))))
+        Ok(Some(Again {
+            after: pause.min(cx.settings.poll_interval),
+            full: full.into_iter().map(str::to_owned).collect(),
+        }))
     }
 
-    /// The consumers of this process, and `""` for messages that go to whoever takes their type.
-    fn consumers(&self) -> Vec<&str> {
-        let consumers = self
-            .any_source
-            .handlers
-            .iter()
-            .map(|handler| handler.consumer.as_str());
-        BTreeSet::from_iter(consumers.chain([""]))
-            .into_iter()
-            .collect()
+    /// Makes due what waits for a handler that works again, a part with each poll.
+    async fn wake(&mut self, conn: &mut Db::Connection) -> Result<(), sqlx::Error> {
+        for handler in &self.any_source.handlers {
+            if let Some(since) = handler.recovery.take() {
+                let latest = self
+                    .recovered
+                    .entry(handler.consumer.to_string())
+                    .or_insert(since);
+                *latest = since.max(*latest);
+            }
+        }
+        // After an error the rest comes when it is due: a wake that keeps failing must not stop the leases.
+        for (consumer, since) in std::mem::take(&mut self.recovered) {
+            if Db::wake(
+                conn,
+                self.cx.layout.statements(),
+                &consumer,
+                since.elapsed(),
+            )
+            .await?
+            {
+                self.recovered.insert(consumer, since);
+            }
+        }
+        Ok(())
     }
 
-    fn job(&self, message: LeasedMessage, slot: OwnedSemaphorePermit) -> Job<Db> {
+    fn enqueue(&self, message: LeasedMessage, slot: OwnedSemaphorePermit) {
         let (envelope, unreadable) = match message.envelope {
             Ok(envelope) => (envelope, None),
             Err(error) => (
@@ -202,7 +245,7 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
         };
         let token = self.leases.add(message.lease);
         let delivery = Delivery::new(envelope, token).redelivered(message.is_taken_over);
-        let receipt = Receipt::new(Arc::clone(&self.leases) as _, slot, Some(stored));
-        routing::job(route, delivery, receipt)
+        let settle = Arc::clone(&self.leases);
+        routing::enqueue(&self.cx, &route, delivery, settle, slot, Some(stored));
     }
 }

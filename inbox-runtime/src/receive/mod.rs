@@ -1,4 +1,4 @@
-//! From a source to the queue: brokers and the database deliver, and routing makes a job of each delivery.
+//! From a source to the queue: brokers and the database deliver, and routing makes jobs of each delivery.
 
 mod broker;
 mod database;

@@ -1,4 +1,4 @@
-//! Bounds the unsettled deliveries of one source. A job holds its slot until it is settled.
+//! Bounds the unsettled deliveries of one source. A delivery holds its slot until it is settled.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

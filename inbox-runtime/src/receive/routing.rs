@@ -1,64 +1,81 @@
-//! Makes a job of a delivery: which consumers take it, and what it is ordered with.
+//! Makes jobs of a delivery: one for each consumer that takes it.
 
+use std::iter::repeat_n;
 use std::sync::Arc;
+use std::time::Instant;
 
-use inbox_core::{Delivery, Envelope, InboxDatabase, OrderBy};
-use smallvec::{SmallVec, smallvec};
+use inbox_core::{Delivery, Envelope, InboxDatabase, Settle};
+use smallvec::SmallVec;
+use tokio::sync::OwnedSemaphorePermit;
 
-use crate::model::{Job, Receipt, Registered, Route, Task, listens_to};
-use crate::wait::OrderingKey;
+use crate::model::{Context, Job, Receipt, Registered, Route, Status, Stored, listens_to};
 
-pub(super) fn job<Db: InboxDatabase>(
-    route: Arc<Route<Db>>,
+/// Why no handler gets a message.
+enum Unrouted {
+    Ignored,
+    Refused(String),
+}
+
+pub(super) fn enqueue<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    route: &Arc<Route<Db>>,
     delivery: Delivery,
-    receipt: Receipt,
-) -> Job<Db> {
-    let tasks = tasks(&route, &delivery.envelope, &receipt);
-    let by_source = route.capabilities.orders_by_key.then_some(OrderBy::Key);
-    let ordering_key = tasks.iter().find_map(|task| {
-        let by = task.handler.as_ref().ok()?.spec.order_by.or(by_source)?;
-        Some(OrderingKey::of(&delivery.envelope.ordering_key(by)?))
-    });
-    let is_redelivered = delivery.redelivered || delivery.earlier_deliveries > Some(0);
-    Job {
-        envelope: delivery.envelope,
-        route,
-        receipt,
+    settle: Arc<dyn Settle>,
+    slot: OwnedSemaphorePermit,
+    stored: Option<Stored>,
+) {
+    let handlers = handlers(route, &delivery.envelope, stored.as_ref());
+    let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
+    let receipt = Arc::new(Receipt {
+        at: Instant::now(),
+        settle,
         token: delivery.token,
-        ordering_key,
-        is_redelivered,
-        group_limit: (is_redelivered || tasks.len() != 1).then_some(1),
-        tasks,
-        current: 0,
+        slot,
+        stored,
+        is_redelivered: delivery.redelivered || earlier_deliveries > 0,
+        earlier_deliveries,
+        jobs: handlers.as_ref().map_or(1, SmallVec::len),
+        acked_jobs: 0.into(),
+    });
+    let job =
+        |(envelope, receipt), handler| Job::new(envelope, Arc::clone(route), receipt, handler);
+    let parts = (delivery.envelope, receipt);
+    match handlers {
+        // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
+        Ok(handlers) => {
+            for (parts, handler) in repeat_n(parts, handlers.len()).zip(handlers) {
+                cx.queue.push(job(parts, Ok(handler)));
+            }
+        }
+        Err(Unrouted::Refused(why)) => cx.queue.push(job(parts, Err(why))),
+        Err(Unrouted::Ignored) => cx.queue.push(Job {
+            status: Status::Finished,
+            ..job(parts, Err(String::new()))
+        }),
     }
 }
 
-fn tasks<Db: InboxDatabase>(
+fn handlers<Db: InboxDatabase>(
     route: &Route<Db>,
     envelope: &Envelope,
-    receipt: &Receipt,
-) -> SmallVec<[Task<Db>; 1]> {
-    if let Some(stored) = &receipt.stored
-        && let Some(why) = &stored.unreadable
-    {
-        return smallvec![Task::new(Err(why.clone()))];
+    stored: Option<&Stored>,
+) -> Result<SmallVec<[Arc<Registered<Db>>; 2]>, Unrouted> {
+    if let Some(why) = stored.and_then(|stored| stored.unreadable.clone()) {
+        return Err(Unrouted::Refused(why));
     }
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
     let takes = |handler: &&Arc<Registered<Db>>| {
-        let is_meant = match receipt.stored_for() {
+        let is_meant = match stored.and_then(|stored| stored.consumer.as_deref()) {
             Some(consumer) => handler.consumer.as_str() == consumer,
             None => listens_to(&handler.spec, &route.source),
         };
         let types = handler.spec.on;
         is_meant && (types.is_empty() || type_name.is_some_and(|name| types.contains(&name)))
     };
-    let handlers = route.handlers.iter().filter(takes);
-    let tasks: SmallVec<_> = handlers
-        .map(|handler| Task::new(Ok(Arc::clone(handler))))
-        .collect();
-    if !tasks.is_empty() {
-        return tasks;
+    let handlers: SmallVec<_> = route.handlers.iter().filter(takes).cloned().collect();
+    if !handlers.is_empty() {
+        return Ok(handlers);
     }
     let why = match type_name {
         None => match envelope.body() {
@@ -69,10 +86,10 @@ fn tasks<Db: InboxDatabase>(
             format!("no handler takes messages of type {name:?}")
         }
         // Somebody wants it processed, so it must not vanish in a process that ignores it.
-        Some(_) if receipt.stored.is_some() => "messages of its type are ignored".to_owned(),
-        Some(_) => return tasks,
+        Some(_) if stored.is_some() => "messages of its type are ignored".to_owned(),
+        Some(_) => return Err(Unrouted::Ignored),
     };
-    smallvec![Task::new(Err(why))]
+    Err(Unrouted::Refused(why))
 }
 
 const NO_TYPE: &str =

@@ -22,6 +22,11 @@ pub(crate) fn misconfigured(tries: u32) -> Duration {
     between(Duration::from_secs(1), Duration::from_secs(60), tries)
 }
 
+/// The delay before a message that is paused looks again whether it may run.
+pub(crate) fn paused() -> Duration {
+    between(Duration::from_millis(250), Duration::MAX, 1)
+}
+
 /// Between `first * 2^(n-1)` and twice that, and at most `longest`.
 pub(crate) fn between(first: Duration, longest: Duration, n: u32) -> Duration {
     let step = first

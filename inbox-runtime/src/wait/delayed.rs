@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::queue::{Ordered, Queue};
+use super::lane::Ordered;
+use super::queue::Queue;
 
 pub(crate) struct Delayed<T> {
     queue: Arc<Queue<T>>,

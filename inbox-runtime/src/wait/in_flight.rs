@@ -5,7 +5,8 @@ use std::collections::hash_map::Entry;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::queue::{Ordered, Queue, Taken};
+use super::lane::Ordered;
+use super::queue::{Queue, Taken};
 
 /// The identities in flight, each with the copies that wait for it. Items wait here and workers never do, so there
 /// is no deadlock.

@@ -4,9 +4,11 @@ pub(crate) mod backoff;
 mod delayed;
 mod exclusive;
 mod in_flight;
+mod lane;
 mod queue;
 
 pub(crate) use delayed::Delayed;
 pub(crate) use exclusive::{Exclusive, Permit};
 pub(crate) use in_flight::{InFlight, InFlightGuard};
-pub(crate) use queue::{Ordered, OrderingKey, Queue, Taken};
+pub(crate) use lane::{Ordered, OrderingKey};
+pub(crate) use queue::{Queue, Taken};

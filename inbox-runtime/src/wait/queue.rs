@@ -1,28 +1,11 @@
-//! What waits for a worker: first in, first out, and one worker at a time for each ordering key.
+//! What waits for a worker, in lanes that share the workers fairly: a slow lane does not hold up the others.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::{DefaultHasher, Hasher as _};
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-/// The hash of an ordering key. Two keys with one hash are ordered among each other, which harms nobody.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct OrderingKey(u64);
-
-impl OrderingKey {
-    pub(crate) fn of(key: &str) -> Self {
-        let mut hasher = DefaultHasher::new();
-        hasher.write(key.as_bytes());
-        Self(hasher.finish())
-    }
-}
-
-/// An item of a [`Queue`].
-pub(crate) trait Ordered {
-    fn ordering_key(&self) -> Option<OrderingKey>;
-}
+use super::lane::{End, Lane, Ordered, OrderingKey};
 
 /// A queue without a bound of its own: whoever pushes limits it.
 pub(crate) struct Queue<T> {
@@ -32,50 +15,27 @@ pub(crate) struct Queue<T> {
 }
 
 struct State<T> {
-    /// What any worker may take.
-    ready: VecDeque<Ready<T>>,
-    by_key: HashMap<OrderingKey, Keyed<T>>,
-    /// For each worker, the keys that it owns and under which more may wait.
-    owned: Vec<VecDeque<OrderingKey>>,
-    len: usize,
-}
-
-enum Ready<T> {
-    Item(T),
-    Key(OrderingKey),
-}
-
-/// The items of one ordering key.
-struct Keyed<T> {
-    waiting: VecDeque<T>,
-    /// The worker that has taken items, and how many.
-    owner: Option<(usize, usize)>,
-}
-
-#[derive(Clone, Copy)]
-enum End {
-    Front,
-    Back,
-}
-
-impl End {
-    fn put<T>(self, items: &mut VecDeque<T>, item: T) {
-        match self {
-            Self::Front => items.push_front(item),
-            Self::Back => items.push_back(item),
-        }
-    }
+    lanes: Vec<Lane<T>>,
+    /// For each lane, how many workers may serve it, and how many do.
+    limits: Vec<usize>,
+    busy: Vec<usize>,
+    /// For each worker, the lane that it serves: from taking an item until it asks for the next.
+    serves: Vec<Option<usize>>,
+    /// The lane that comes first among equals.
+    turn: usize,
 }
 
 impl<T: Ordered> Queue<T> {
-    /// A queue for workers with the numbers `0..workers`.
-    pub(crate) fn new(workers: usize) -> Arc<Self> {
+    /// A queue for workers with the numbers `0..workers`, and with a lane for each of `limits`.
+    pub(crate) fn new(workers: usize, limits: impl IntoIterator<Item = usize>) -> Arc<Self> {
+        let limits = Vec::from_iter(limits);
         Arc::new(Self {
             state: Mutex::new(State {
-                ready: VecDeque::new(),
-                by_key: HashMap::new(),
-                owned: vec![VecDeque::new(); workers],
-                len: 0,
+                lanes: limits.iter().map(|_| Lane::new(workers)).collect(),
+                busy: vec![0; limits.len()],
+                limits,
+                serves: vec![None; workers],
+                turn: 0,
             }),
             news: Notify::new(),
         })
@@ -96,18 +56,35 @@ impl<T: Ordered> Queue<T> {
         self.news.notify_last();
     }
 
-    /// The next item that this worker may have, if one waits.
+    /// The next item that this worker may have, if one waits. The worker is done with its last one.
     pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         let mut state = self.lock();
-        let item = state.take(worker)?;
-        let has_more = !state.ready.is_empty();
+        state.assign(worker);
+        self.take_from_lane(state, worker)
+    }
+
+    /// One more item of the lane that this worker serves, if one waits.
+    pub(crate) fn try_take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+        self.take_from_lane(self.lock(), worker)
+    }
+
+    fn take_from_lane(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, State<T>>,
+        worker: usize,
+    ) -> Option<Taken<T>> {
+        let lane = state.serves[worker]?;
+        let item = state.lanes[lane].take(worker);
+        let has_more = state.needs_worker();
         drop(state);
         if has_more {
             // Notifications do not add up, so each worker wakes the next.
             self.news.notify_last();
         }
+        let item = item?;
         let ownership = item.ordering_key().map(|key| Ownership {
             queue: Arc::clone(self),
+            lane,
             key,
             then: End::Back,
         });
@@ -124,21 +101,21 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
+    /// Waits for one more item of the worker's lane; `None` as soon as another lane needs a worker.
+    pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+        loop {
+            let is_needed = self.lock().needs_worker();
+            let taken = self.try_take_more(worker);
+            if taken.is_some() || is_needed {
+                return taken;
+            }
+            self.news.notified().await;
+        }
+    }
+
     /// Everything that waits, whoever owns its key.
     pub(crate) fn try_drain(&self) -> Vec<T> {
-        let mut state = self.lock();
-        let mut drained = Vec::with_capacity(state.len);
-        for ready in state.ready.drain(..) {
-            if let Ready::Item(item) = ready {
-                drained.push(item);
-            }
-        }
-        state.by_key.retain(|_, keyed| {
-            drained.extend(keyed.waiting.drain(..));
-            keyed.owner.is_some()
-        });
-        state.len = 0;
-        drained
+        self.lock().lanes.iter_mut().flat_map(Lane::drain).collect()
     }
 
     /// Everything that waits, as soon as something does. Loses nothing when it is dropped.
@@ -152,8 +129,10 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.lock().len
+    /// One worker's share of a lane's items, with the one that it has taken.
+    pub(crate) fn fair_share(&self, lane: usize) -> usize {
+        let state = self.lock();
+        (state.lanes[lane].len() + 1).div_ceil(state.limits[lane])
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
@@ -163,73 +142,32 @@ impl<T: Ordered> Queue<T> {
 
 impl<T: Ordered> State<T> {
     fn put(&mut self, item: T, end: End) {
-        self.len += 1;
-        let Some(key) = item.ordering_key() else {
-            return end.put(&mut self.ready, Ready::Item(item));
-        };
-        let keyed = self.by_key.entry(key).or_insert_with(|| Keyed {
-            waiting: VecDeque::new(),
-            owner: None,
-        });
-        let is_listed = !keyed.waiting.is_empty();
-        end.put(&mut keyed.waiting, item);
-        match keyed.owner {
-            _ if is_listed => {}
-            None => end.put(&mut self.ready, Ready::Key(key)),
-            Some((worker, _)) => self.owned[worker].push_back(key),
+        self.lanes[item.lane()].put(item, end);
+    }
+
+    /// Sends a worker to the lane with the fewest workers, of those that have room and something for it.
+    fn assign(&mut self, worker: usize) {
+        if let Some(left) = self.serves[worker] {
+            self.busy[left] -= 1;
+        }
+        let open = self
+            .with_room()
+            .filter(|lane| self.lanes[*lane].has_for(worker));
+        self.serves[worker] = open.min_by_key(|lane| self.busy[*lane]);
+        if let Some(lane) = self.serves[worker] {
+            self.busy[lane] += 1;
+            self.turn = lane + 1;
         }
     }
 
-    /// What is ready comes first: a busy key must not keep its worker from all the others.
-    fn take(&mut self, worker: usize) -> Option<T> {
-        let item = match self.ready.pop_front() {
-            Some(Ready::Item(item)) => item,
-            Some(Ready::Key(key)) => self.take_keyed(worker, key)?,
-            None => self.take_owned(worker)?,
-        };
-        self.len -= 1;
-        Some(item)
+    fn needs_worker(&self) -> bool {
+        self.with_room()
+            .any(|lane| self.lanes[lane].has_for_anybody())
     }
 
-    fn take_owned(&mut self, worker: usize) -> Option<T> {
-        loop {
-            let key = self.owned[worker].pop_front()?;
-            if let Some(item) = self.take_keyed(worker, key) {
-                return Some(item);
-            }
-        }
-    }
-
-    fn take_keyed(&mut self, worker: usize, key: OrderingKey) -> Option<T> {
-        let keyed = self.by_key.get_mut(&key)?;
-        let item = keyed.waiting.pop_front()?;
-        let (_, taken) = keyed.owner.get_or_insert((worker, 0));
-        *taken += 1;
-        if !keyed.waiting.is_empty() {
-            self.owned[worker].push_back(key);
-        }
-        Some(item)
-    }
-
-    /// The owner is done with one item. Returns whether the key became ready for others.
-    fn release(&mut self, key: OrderingKey, then: End) -> bool {
-        let Some(keyed) = self.by_key.get_mut(&key) else {
-            return false;
-        };
-        match keyed.owner.take() {
-            Some((worker, taken)) if taken > 1 => {
-                keyed.owner = Some((worker, taken - 1));
-                return false;
-            }
-            Some((worker, _)) => self.owned[worker].retain(|owned| *owned != key),
-            None => {}
-        }
-        if keyed.waiting.is_empty() {
-            self.by_key.remove(&key);
-            return false;
-        }
-        then.put(&mut self.ready, Ready::Key(key));
-        true
+    fn with_room(&self) -> impl Iterator<Item = usize> {
+        let in_turn = (self.turn..self.lanes.len()).chain(0..self.turn);
+        in_turn.filter(|lane| self.busy[*lane] < self.limits[*lane])
     }
 }
 
@@ -262,6 +200,7 @@ impl<T: Ordered> DerefMut for Taken<T> {
 
 struct Ownership<T: Ordered> {
     queue: Arc<Queue<T>>,
+    lane: usize,
     key: OrderingKey,
     /// Where the key goes when nobody owns it any more.
     then: End,
@@ -269,7 +208,7 @@ struct Ownership<T: Ordered> {
 
 impl<T: Ordered> Drop for Ownership<T> {
     fn drop(&mut self) {
-        let is_ready = self.queue.lock().release(self.key, self.then);
+        let is_ready = self.queue.lock().lanes[self.lane].release(self.key, self.then);
         if is_ready {
             self.queue.news.notify_last();
         }
@@ -280,16 +219,43 @@ impl<T: Ordered> Drop for Ownership<T> {
 mod tests {
     use super::*;
 
-    /// The letter is the ordering key.
+    /// The letter is the ordering key; capitals have a lane of their own.
     impl Ordered for &str {
+        fn lane(&self) -> usize {
+            usize::from(self.starts_with(char::is_uppercase))
+        }
+
         fn ordering_key(&self) -> Option<OrderingKey> {
             Some(OrderingKey::of(&self[..1]))
         }
     }
 
     #[test]
+    fn a_worker_goes_to_the_lane_that_has_fewest_and_never_beyond_its_limit() {
+        let queue = Queue::new(4, [2, 2]);
+        for item in ["a", "b", "c", "d", "A", "B"] {
+            queue.push(item);
+        }
+        let taken =
+            [0, 1, 1, 1, 2, 0].map(|worker| queue.try_take(worker).map_or("", |item| *item));
+        assert_eq!(taken, ["a", "A", "B", "b", "", "c"]);
+    }
+
+    #[test]
+    fn lanes_take_turns_with_one_worker() {
+        let queue = Queue::new(1, [1, 1]);
+        for item in ["a", "b", "A", "B"] {
+            queue.push(item);
+        }
+        assert_eq!(
+            [0; 4].map(|worker| *queue.try_take(worker).unwrap()),
+            ["a", "A", "b", "B"]
+        );
+    }
+
+    #[test]
     fn what_is_put_back_keeps_its_place_under_its_key() {
-        let queue = Queue::new(2);
+        let queue = Queue::new(2, [2]);
         for item in ["a1", "a2", "a3"] {
             queue.push(item);
         }

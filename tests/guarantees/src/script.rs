@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::{
-    Handler, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, RetryPolicy, Tx, Verdict,
+    Handler, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, RetryPolicy, Tx,
+    Verdict,
 };
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
 
@@ -224,6 +225,8 @@ pub struct Stage {
     pub broker: MemoryBroker,
     /// What its handler does and saw.
     pub script: Script,
+    /// Its counts and its health.
+    pub monitor: Monitor,
     running: Running,
 }
 
@@ -250,6 +253,7 @@ impl Stage {
         Self {
             broker,
             script,
+            monitor: inbox.monitor(),
             running: Running::start(inbox),
         }
     }

@@ -114,7 +114,7 @@ impl Process {
             .poll_interval(Duration::from_millis(200))
             .lease(Duration::from_secs(3))
             // Those that always fail may be the last ones left.
-            .broken_after(u32::MAX)
+            .pause_after(u32::MAX)
             .on_step(move |step, id| process.reach(step, id))
     }
 

@@ -54,7 +54,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.from, ["orders"]);
     assert_eq!(spec.id, IdFrom::Payload("/order/id~0a~1b"));
     assert_eq!(spec.timeout, Duration::from_millis(1500));
-    assert_eq!(spec.max_attempts, 1000);
+    assert_eq!(spec.max_attempts, Some(1000));
     let (millis, seconds) = (Duration::from_millis, Duration::from_secs);
     let delays = RetryDelays::new();
     assert_eq!(
@@ -78,7 +78,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.from, ["a", "b"]);
     assert_eq!(spec.id, IdFrom::CloudEvents);
     assert_eq!(spec.isolation, Isolation::ReadCommitted);
-    assert_eq!(spec.max_attempts, 1);
+    assert_eq!(spec.max_attempts, Some(1));
     assert_eq!(spec.retry, delays.first(seconds(86_400)));
     assert_eq!(spec.order_by, Some(OrderBy::Key));
 }

@@ -15,21 +15,44 @@ const ER_XA_RBROLLBACK: u16 = 1402;
 const ER_XA_RBTIMEOUT: u16 = 1613;
 const ER_XA_RBDEADLOCK: u16 = 1614;
 
+/// By the error references of both servers. From 1900 on their numbers differ; those here mean nothing on the other
+/// server that a handler's statement meets.
 pub(super) fn classify(error: &sqlx::Error) -> ErrorClass {
+    use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
     let Some(number) = number(error) else {
         return classify_driver_error(error);
     };
     match number {
-        // Also: a row changed since it was read, not waiting for a lock was asked for (MySQL).
-        ER_LOCK_DEADLOCK | ER_LOCK_WAIT_TIMEOUT | ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT
-        | ER_XA_RBDEADLOCK | 1020 | 3572 => ErrorClass::Transient,
-        // Too many connections, of all or of a user; shutdown; out of memory, of disk, of threads, of locks; a cluster
-        // that is not ready. Not 1038: a statement that exceeds sort_buffer_size does so each time.
-        1040 | 1203 | 1226 | 1053 | 1077 | 1079 | 1021 | 1037 | 1041 | 1114 | 1135 | 1206
-        | 1047 => ErrorClass::Outage,
-        // A connection that was killed, aborted, or closed because it was idle.
-        1152 | 1158..=1161 | 1184 | 1927 | 3169 | 4031 => ErrorClass::Lost,
-        _ => ErrorClass::Statement,
+        ER_LOCK_DEADLOCK | ER_LOCK_WAIT_TIMEOUT => Transient,
+        ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK => Transient,
+        // A row changed since it was read; NOWAIT; a conflict within a replication group.
+        1020 | 3572 | 3101 => Transient,
+        // Out of connections or of an account's quota, of memory, threads, locks, prepared statements, transactions.
+        1040 | 1203 | 1226 | 5 | 1037 | 1041 | 1135 | 1206 | 1461 | 1637 => Outage,
+        // Out of disk, files or auto-increment values; a file that cannot be made, read or written.
+        1021 | 1114 | 23 | 167 | 1467 | 1..=4 | 1004 | 1016 | 1024 | 1026 | 1030 | 1598 => Outage,
+        // A corrupt table or index.
+        1034 | 1194 | 1195 | 1712 | 1877 => Outage,
+        // Shutdown, a cluster that is not ready, read-only after a switchover, KILL QUERY, a password that changed.
+        1053 | 1077 | 1079 | 1047 | 1036 | 1290 | 1836 | 1874 | 1317 | 1045 | 1820 => Outage,
+        // Killed, aborted, idle for too long; a prepared statement that the server has forgotten.
+        1152 | 1154..=1161 | 1184 | 1927 | 3169 | 4031 | 1243 => Connection,
+        // A table changed under the transaction or under a prepared statement.
+        1412 | 1615 => Schema,
+        // A database, table, column, index, routine or definer is missing, also behind a view.
+        1049 | 1146 | 1932 | 1054 | 1176 | 1305 | 1449 | 1356 => Schema,
+        // There are other columns or arguments than the statement expects.
+        1052 | 1136 | 1222 | 1318 | 1364 => Schema,
+        // A privilege is missing.
+        1044 | 1142 | 1143 | 1227 | 1370 => Schema,
+        // This statement exceeds sort_buffer_size, max_allowed_packet or the row size each time.
+        1038 | 1153 | 1301 | 1118 => Statement,
+        // A value that does not fit, a CHECK on MySQL; what XA refuses, such as a COMMIT.
+        1265 | 1366 | 3819 | ER_XAER_RMFAIL => Statement,
+        // Too many rows, a bad value, a constraint.
+        _ if matches!(sqlstate_class(error), Some("21" | "22" | "23")) => Statement,
+        // SIGNAL, syntax, a statement's time limit, no partition for this row.
+        _ => Other,
     }
 }
 
@@ -46,6 +69,13 @@ pub(super) fn is_aborted(error: &sqlx::Error) -> bool {
 }
 
 pub(super) fn number(error: &sqlx::Error) -> Option<u16> {
-    let error: &MySqlDatabaseError = error.as_database_error()?.try_downcast_ref()?;
-    Some(error.number())
+    from_server(error).map(MySqlDatabaseError::number)
+}
+
+fn sqlstate_class(error: &sqlx::Error) -> Option<&str> {
+    from_server(error)?.code()?.get(..2)
+}
+
+fn from_server(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
+    error.as_database_error()?.try_downcast_ref()
 }

@@ -41,7 +41,7 @@ pub(super) fn handlers(
                 "{place}: a timeout of 0 ends every call; give it some time"
             ));
         }
-        if spec.max_attempts == 0 {
+        if spec.max_attempts == Some(0) {
             problems.push(format!(
                 "{place}: max_attempts = 0 would try no message; give 1 or more"
             ));

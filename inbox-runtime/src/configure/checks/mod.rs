@@ -8,7 +8,7 @@ use inbox_core::{HandlerSpec, InboxDatabase};
 
 use self::sources::SourceFacts;
 use super::config::Config;
-use crate::model::place;
+use crate::model::{list, place};
 use crate::operate::PurgePolicy;
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
@@ -45,6 +45,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         sources::reservations(&facts),
         sources::id_spaces(&specs, &facts, &config.shared_id_spaces),
         limits::sizes(concurrency, prefetch, pool, Db::MAX_CONCURRENCY, Db::NAME),
+        consumer_concurrency(config),
         settings.retry.problems(),
         handlers::retries(&specs, &settings.retry),
         limits::times(settings, config.lease()),
@@ -68,6 +69,25 @@ fn state<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         problems.push(format!(
             "`.state(..)` was given two values of type `{repeated}`; wrap one in a type of its own"
         ));
+    }
+    problems
+}
+
+fn consumer_concurrency<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
+    let (consumers, all) = (config.consumers(), config.concurrency());
+    let mut problems = Vec::new();
+    for (name, workers) in &config.consumer_concurrency {
+        let given = format!("consumer_concurrency({name:?}, {workers})");
+        if !consumers.contains(&name.as_str()) {
+            let known = list(consumers.iter().copied());
+            problems.push(format!(
+                "{given} names no consumer; the consumers are {known}"
+            ));
+        } else if !(1..=all).contains(workers) {
+            problems.push(format!(
+                "{given} must be between 1 and the concurrency of {all}"
+            ));
+        }
     }
     problems
 }
@@ -134,9 +154,9 @@ fn contradictions<Db: InboxDatabase>(config: &Config<Db>, specs: &[HandlerSpec])
                 ));
         }
     }
-    if config.settings.broken_after == 0 {
+    if config.settings.pause_after == 0 {
         problems.push(
-            "broken_after(0) would keep every dead letter from being made; give 1 or more"
+            "pause_after(0) would keep every dead letter from being made; give 1 or more"
                 .to_owned(),
         );
     }

@@ -5,9 +5,11 @@ use inbox_core::{
     MessageId, Session,
 };
 
+use super::pause::unless_paused;
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
 use crate::model::{Finished, Job, Outcome, Registered};
-use crate::process::worker::{Jobs, Member, Refusal, Worker, record, statement};
+use crate::observe::Event;
+use crate::process::worker::{Jobs, Member, Refusal, Worker, record, statement, storing};
 use crate::wait::Taken;
 
 const STORING: &str = "storing the dead letter";
@@ -32,6 +34,10 @@ pub(super) async fn undecodable<Db: InboxDatabase>(
     session: Session<Db>,
     text: &FailureText,
 ) -> Outcome {
+    if let Err(retry) = unless_paused(&member.job, text) {
+        worker.roll_back(session).await;
+        return Err(retry);
+    }
     let letter = letter(handler, member, DeadLetterReason::Undecodable, text);
     store_under_claim(worker, session, &member.job, member.key(handler), letter).await
 }
@@ -66,7 +72,9 @@ pub(super) async fn blocked<Db: InboxDatabase>(
         "another message under this id, with another payload, is an open dead letter; decide about both",
     );
     let letter = letter(handler, member, DeadLetterReason::Blocked, &text);
-    statement(
+    storing(
+        worker.cx,
+        &member.job,
         STORING,
         session.store_dead_letter(&letter, ExistingEntry::Leave),
     )
@@ -88,6 +96,7 @@ pub(super) async fn collision<Db: InboxDatabase>(
     );
     store(
         worker,
+        &member.job,
         &letter(handler, member, DeadLetterReason::Collision, &text),
     )
     .await
@@ -107,6 +116,7 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
     ));
     store(
         worker,
+        &member.job,
         &letter(handler, member, DeadLetterReason::HandlerCommitted, &text),
     )
     .await
@@ -129,14 +139,17 @@ pub(crate) async fn refuse<Db: InboxDatabase>(
                 &text,
             );
             letter.id = problem.found();
-            if let Ok(handler) = &job.task().handler {
+            if let Ok(handler) = &job.handler {
                 letter.consumer = Some(handler.consumer.as_str());
                 letter.handler = Some(handler.spec.name);
             }
-            store(worker, &letter).await
+            match unless_paused(&job, &text) {
+                Ok(()) => store(worker, &job, &letter).await,
+                Err(retry) => Err(retry),
+            }
         }
     };
-    record(worker.cx, &mut job, None, outcome);
+    record(&mut job, None, outcome);
     Jobs::from_buf([job])
 }
 
@@ -145,6 +158,7 @@ async fn no_handler<Db: InboxDatabase>(
     job: &Job<Db>,
     text: &FailureText,
 ) -> Outcome {
+    unless_paused(job, text)?;
     let id = job.id(IdFrom::MessageId).ok();
     let mut letter = DeadLetter::new(
         &job.route.source,
@@ -155,7 +169,7 @@ async fn no_handler<Db: InboxDatabase>(
     letter.id = id.as_ref().map(MessageId::as_str);
     letter.consumer = job.receipt.stored_for();
     let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id) else {
-        return store(worker, &letter).await;
+        return store(worker, job, &letter).await;
     };
     // It waited in the database for one consumer, which may have processed a copy.
     let key = ClaimKey {
@@ -195,39 +209,46 @@ async fn store_under_claim<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     mut letter: DeadLetter<'_>,
 ) -> Outcome {
-    let task = job.task();
-    let is_exhausted = letter.reason == DeadLetterReason::AttemptsExhausted;
-    if !is_exhausted {
+    if letter.reason != DeadLetterReason::AttemptsExhausted {
         // This failure is not counted yet.
-        let counting = session.record_failure(key, letter.text, task.has_open_start);
+        let counting = session.record_failure(key, letter.text, job.has_open_start);
         letter.attempts = statement(STORING, counting).await?;
     }
-    statement(
+    storing(
+        worker.cx,
+        job,
         STORING,
         session.store_dead_letter(&letter, ExistingEntry::Reopen),
     )
     .await?;
     commit_without_claim(worker, session, key).await?;
-    if is_exhausted && let Ok(handler) = &task.handler {
-        handler.counters.note_exhausted();
-    }
-    Ok(report(&letter))
+    Ok(report(job, &letter))
 }
 
 /// Stores a dead letter that has no claim to win.
-async fn store<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, letter: &DeadLetter<'_>) -> Outcome {
+async fn store<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    job: &Job<Db>,
+    letter: &DeadLetter<'_>,
+) -> Outcome {
     let mut session = worker.session().await?;
     statement(STORING, session.begin(&worker.cx.begin)).await?;
-    statement(
+    storing(
+        worker.cx,
+        job,
         STORING,
         session.store_dead_letter(letter, ExistingEntry::Reopen),
     )
     .await?;
     worker.commit(session).await?;
-    Ok(report(letter))
+    Ok(report(job, letter))
 }
 
-fn report(letter: &DeadLetter<'_>) -> Finished {
+fn report<Db: InboxDatabase>(job: &Job<Db>, letter: &DeadLetter<'_>) -> Finished {
+    match letter.reason {
+        DeadLetterReason::Collision => job.counters().count(Event::Collision),
+        _ => job.note_refusal(),
+    }
     tracing::error!(
         consumer = letter.consumer,
         message_id = letter.id,

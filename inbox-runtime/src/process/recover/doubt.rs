@@ -45,7 +45,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
 /// pass for a duplicate, with half of its work done or none.
 pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<Db>) {
     for member in &mut group.members {
-        member.job.task_mut().in_doubt = member.won().and_then(|won| won.mark.clone());
+        member.job.in_doubt = member.won().and_then(|won| won.mark.clone());
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
 ) -> Result<FoundClaim, Retry> {
     let handler = &*group.handler;
     let witness = group.members.iter().find_map(|member| {
-        let mark = member.job.task().in_doubt.as_deref()?;
+        let mark = member.job.in_doubt.as_deref()?;
         Some((member.key(handler), mark))
     });
     let found = match witness {
@@ -67,7 +67,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
     worker.keep(session);
     if found != FoundClaim::Ours {
         for member in &mut group.members {
-            member.job.task_mut().in_doubt = None;
+            member.job.in_doubt = None;
         }
     }
     Ok(found)
@@ -81,12 +81,12 @@ pub(super) async fn report_committed<Db: InboxDatabase>(
 ) -> Finished {
     let handler = &*group.handler;
     for member in &mut group.members {
-        if member.job.task().in_doubt.is_none() {
+        if member.job.in_doubt.is_none() {
             member.leave(Retry::ALONE);
             continue;
         }
         match dead_letter::handler_committed(worker, handler, member, failure).await {
-            Ok(_) => member.job.task_mut().in_doubt = None,
+            Ok(_) => member.job.in_doubt = None,
             Err(retry) => member.leave(retry),
         }
     }

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use inbox_core::{
-    DeadLetterReason, ErrorClass, FailureText, FoundClaim, HandlerError, InboxDatabase,
-};
+use inbox_core::{DeadLetterReason, ErrorClass, FoundClaim, InboxDatabase};
 
 use super::park::wait;
-use super::{dead_letter, doubt};
-use crate::model::{Outcome, Registered, Retry};
-use crate::observe::Event;
-use crate::process::worker::{Failure, FailureKind, Group, Member, Worker, statement};
+use super::{attempt, dead_letter, doubt, pause, witness};
+use crate::model::{Job, Outcome, Registered, Retry};
+use crate::process::worker::{Failure, FailureKind, Group, Member, Worker};
 use crate::wait::backoff;
 
 /// How long a message waits when an argument of its handler cannot be provided.
 const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
+
+/// A fault that a message meets so often is more than a connection's memory of an old schema.
+const LASTING: u32 = 4;
 
 /// Handlers ran, and their transaction was rolled back.
 pub(super) async fn failed<Db: InboxDatabase>(
@@ -26,7 +26,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     doubt::raise(group);
     let session = match worker.try_session().await {
         Err(_) if !group.is_single() => worker.session().await?,
-        // One try tells an outage, which counts nothing, from a connection that this message has broken.
+        // One try: whatever failed during an outage counts nothing.
         session => session?,
     };
     match doubt::resolve(worker, group, session).await? {
@@ -53,118 +53,95 @@ fn split<Db: InboxDatabase>(group: &Group<Db>, failure: &Failure) -> Retry {
     }
 }
 
+/// What the database answered comes before what the handler made of it.
 async fn judge<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     handler: &Registered<Db>,
     member: &mut Member<Db>,
     failure: &Failure,
 ) -> Outcome {
-    let (task, text) = (member.job.task(), failure.text.as_str());
-    match (failure.cause, failure.kind) {
-        (Some(ErrorClass::Transient), _) if task.conflicts + 1 < handler.retry.transient_runs => {
-            Err(Retry::Conflict)
+    let (job, text, monitor) = (&mut *member.job, failure.text.as_str(), &worker.cx.monitor);
+    if failure.cause != Some(ErrorClass::Connection) {
+        job.lost_connections = 0;
+    } else if !witness::blames(worker, job).await {
+        tracing::warn!(
+            failure = text,
+            "the handler's connection failed; nothing is counted against the message"
+        );
+        return Err(Retry::LostConnection);
+    }
+    let tries = uncounted_tries(job);
+    let delay = match (failure.cause, failure.kind) {
+        (Some(ErrorClass::Transient), _) if job.conflicts + 1 < handler.retry.transient_runs => {
+            return Err(Retry::Conflict);
+        }
+        (Some(ErrorClass::Transient), _) => {
+            tracing::warn!(failure = text, "the handler keeps meeting conflicts");
+            handler
+                .retry
+                .after_failure(1)
+                .max(backoff::temporary(tries))
         }
         (Some(ErrorClass::Outage), _) => {
-            // Ours has just answered, so it may be another database, and that can take long.
             tracing::warn!(
                 failure = text,
                 "the database was not available to the handler"
             );
-            let delay = backoff::temporary(task.uncounted_tries.saturating_add(1));
-            wait(
-                worker,
-                handler,
-                member,
-                delay,
-                Retry::Infrastructure(Some(delay)),
-            )
-            .await
+            backoff::temporary(tries)
+        }
+        (Some(ErrorClass::Schema), _) if tries < LASTING => {
+            tracing::warn!(
+                failure = text,
+                "the schema may have changed; trying another connection"
+            );
+            // Not parked: if this lasts, the pause leaves the messages with their broker.
+            return Err(Retry::Infrastructure(Some(backoff::temporary(tries))));
+        }
+        (Some(ErrorClass::Schema), _) => {
+            pause::unless_paused(job, &failure.text)?;
+            job.note_refusal();
+            monitor.report_fault("the schema or the privileges do not fit the handler", text);
+            backoff::temporary(tries)
         }
         (_, FailureKind::Infrastructure) => {
             tracing::warn!(
                 error = text,
                 "ending the transaction failed; the message is tried again"
             );
-            Err(Retry::Infrastructure(None))
+            return Err(Retry::Infrastructure(None));
         }
         (_, FailureKind::Configuration) => {
-            tracing::error!(
-                handler = handler.spec.name,
-                error = text,
-                "a handler argument cannot be provided; the message is tried again"
+            monitor.report_fault(
+                &format!("an argument of `{}` cannot be provided", handler.spec.name),
+                text,
             );
-            Err(Retry::Infrastructure(Some(MISCONFIGURED_DELAY)))
+            return Err(Retry::Infrastructure(Some(MISCONFIGURED_DELAY)));
         }
         (_, FailureKind::Rejected) => {
+            pause::unless_paused(job, &failure.text)?;
             let reason = DeadLetterReason::Rejected;
-            dead_letter::give_up(worker, handler, member, reason, &failure.text).await
+            return dead_letter::give_up(worker, handler, member, reason, &failure.text).await;
         }
-        (_, FailureKind::Handler(asked)) => {
-            spend_attempt(worker, handler, member, &failure.text, asked).await
+        (_, FailureKind::Handler(_) | FailureKind::Bug) => {
+            return attempt::spend(worker, handler, member, failure).await;
         }
-    }
-}
-
-/// Counts the failure. The message waits, at least as long as its handler `asked`, or has used up its attempts.
-async fn spend_attempt<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
-    member: &mut Member<Db>,
-    failure: &FailureText,
-    asked: Option<Duration>,
-) -> Outcome {
-    let is_last = member.earlier_attempts().saturating_add(1) >= handler.spec.max_attempts;
-    let delay = if is_last && handler.counters.seems_broken() {
-        // Not counted, so that the message has an attempt left when the handler works again.
-        tracing::error!(
-            consumer = %handler.consumer,
-            message_id = %member.id,
-            in_a_row = worker.cx.settings.broken_after,
-            failure = failure.as_str(),
-            "so many messages failed in a row that the handler or what it needs is to blame: no more dead letters \
-             until one succeeds; the messages are tried again"
-        );
-        handler.retry.longest
-    } else {
-        let attempts = count(worker, handler, member, failure).await?;
-        if attempts >= handler.spec.max_attempts {
-            let reason = DeadLetterReason::AttemptsExhausted;
-            return dead_letter::give_up(worker, handler, member, reason, failure).await;
-        }
-        let asked = asked.unwrap_or_default().min(HandlerError::LONGEST_DELAY);
-        handler.retry.after_failure(attempts).max(asked)
     };
-    wait(worker, handler, member, delay, Retry::Failed(delay)).await
+    // Our own statements work, so other messages may too: this one must not keep their place.
+    wait(
+        worker,
+        handler,
+        member,
+        delay,
+        Retry::Infrastructure(Some(delay)),
+    )
+    .await
 }
 
-/// Counts in a transaction of its own, and returns how many attempts are spent.
-async fn count<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
-    member: &mut Member<Db>,
-    failure: &FailureText,
-) -> Result<u32, Retry> {
-    let what = "counting the failure";
-    let mut session = worker.session().await?;
-    statement(what, session.begin(&worker.cx.begin)).await?;
-    let ends_start = member.job.task().has_open_start;
-    let attempts = statement(
-        what,
-        session.record_failure(member.key(handler), failure, ends_start),
-    )
-    .await?;
-    worker.commit(session).await?;
-    let task = member.job.task_mut();
-    (task.has_open_start, task.has_counts) = (false, true);
-    handler.counters.count(Event::Failure);
-    tracing::warn!(
-        consumer = %handler.consumer,
-        message_id = %member.id,
-        handler = handler.spec.name,
-        attempt = attempts,
-        max_attempts = handler.spec.max_attempts,
-        failure = failure.as_str(),
-        "the handler failed"
-    );
-    Ok(attempts)
+/// About which try this is. They are written nowhere, so a message from the database is taken to have had several.
+fn uncounted_tries<Db: InboxDatabase>(job: &Job<Db>) -> u32 {
+    let before = match job.receipt.stored {
+        Some(_) => LASTING,
+        None => job.receipt.earlier_deliveries,
+    };
+    before.saturating_add(job.uncounted_tries).saturating_add(1)
 }

@@ -1,10 +1,13 @@
 //! What becomes of messages whose transaction did not succeed: tried again, parked, or a dead letter.
 
+mod attempt;
 mod dead_letter;
 mod doubt;
 mod failure;
 mod park;
+mod pause;
 mod reclaim;
+mod witness;
 
 use std::time::Instant;
 
@@ -42,14 +45,14 @@ pub(super) async fn recover<Db: InboxDatabase>(
     }
 }
 
-/// Completes a recovery that an outage interrupted in an earlier pass. `None`: the message may run.
+/// Goes on with a recovery from an earlier pass. `None`: the message may run.
 pub(super) async fn resume<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
 ) -> Option<Outcome> {
     let (handler, member) = group.first();
-    let task = member.job.task_mut();
-    if task.in_doubt.is_some() {
+    let job = &mut member.job;
+    if job.in_doubt.is_some() {
         let resolving = async {
             let failure = FailureText::new("It was an earlier run, which did not succeed.");
             let session = worker.session().await?;
@@ -60,7 +63,10 @@ pub(super) async fn resume<Db: InboxDatabase>(
         };
         return Some(Box::pin(resolving).await);
     }
-    let delay = task
+    if job.lost_connections > 0 {
+        Box::pin(witness::call(worker)).await;
+    }
+    let delay = job
         .park_until
         .take()?
         .checked_duration_since(Instant::now())?;

@@ -7,7 +7,7 @@ use inbox_core::{InboxDatabase, Session, WaitingMessage};
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
 use crate::model::{Finished, Outcome, Registered, Retry};
-use crate::process::worker::{Barred, Member, Worker, report_collision, statement};
+use crate::process::worker::{Barred, Member, Worker, report_collision, statement, storing};
 
 /// Lets a message wait: at its broker or in memory, which `settle` sees to, or else parked.
 pub(super) async fn wait<Db: InboxDatabase>(
@@ -34,7 +34,7 @@ pub(super) async fn park<Db: InboxDatabase>(
 ) -> Outcome {
     let outcome = store(worker, handler, member, delay).await;
     if outcome.is_err_and(|retry| retry != Retry::ALONE) {
-        member.job.task_mut().park_until = Instant::now().checked_add(delay);
+        member.job.park_until = Instant::now().checked_add(delay);
     }
     outcome
 }
@@ -58,7 +58,9 @@ async fn store<Db: InboxDatabase>(
         source: &member.job.route.source,
         envelope: &member.job.envelope,
     };
-    statement(
+    storing(
+        worker.cx,
+        &member.job,
         "parking the message",
         session.store_message(&message, delay),
     )
@@ -82,7 +84,7 @@ pub(super) async fn parked_already<Db: InboxDatabase>(
         if worker.cx.settings.dead_letter_collisions {
             return dead_letter::collision(worker, handler, member).await;
         }
-        report_collision(key, "waits for its next attempt");
+        report_collision(&member.job, key, "waits for its next attempt");
     }
     Ok(Finished::Parked)
 }

@@ -19,7 +19,11 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
     let ends_here = current.is_fresh && !current.members.iter().any(has_left);
     // Others wait for a pooler's session, and for the lock of a database with one writer.
     let may_keep_session = !cx.settings.behind_pooler && Db::MAX_CONCURRENCY != Some(1);
-    if !ends_here || !may_keep_session || cx.stop.is_cancelled() {
+    if !ends_here
+        || !may_keep_session
+        || worker.session_time_left().is_zero()
+        || cx.stop.is_cancelled()
+    {
         return;
     }
     let Some(permit) = cx.exclusive.try_shared() else {
@@ -32,7 +36,7 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
             worker.next = Some(next);
         }
         Some(Work::Group(other)) => other.put_back(cx),
-        Some(Work::Refused(job, _) | Work::NothingDue(job)) => cx.queue.put_back(job),
+        Some(Work::Refused(job, _) | Work::NotDue(job)) => cx.queue.put_back(job),
         None => {}
     }
 }

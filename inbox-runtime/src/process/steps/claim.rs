@@ -96,7 +96,7 @@ async fn insert_claims<Db: InboxDatabase>(
 fn barred<Db: InboxDatabase>(group: &mut Group<Db>) -> Option<Barred> {
     let (handler, member) = group.first();
     let is_exhausted =
-        member.earlier_attempts() >= handler.spec.max_attempts && !handler.counters.seems_broken();
+        handler.attempts.forbid_another(member.earlier()) && !handler.counters.refusals.is_paused();
     member
         .stored_copy()
         .or(is_exhausted.then_some(Barred::Exhausted))

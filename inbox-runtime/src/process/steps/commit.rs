@@ -43,11 +43,12 @@ pub(crate) async fn commit<Db: InboxDatabase>(
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
         (answer, _) => {
+            let failure = fence.failure::<Db>(&answer);
             // After any other answer, what is open on the session is not ours: it is closed.
-            if matches!(answer, CommitOutcome::Refused(_)) {
+            if matches!(answer, CommitOutcome::Refused(_)) && !failure.spoils_session() {
                 worker.roll_back(session).await;
             }
-            Err(Abort::Failed(fence.failure::<Db>(&answer)))
+            Err(Abort::Failed(failure))
         }
     }
 }

@@ -54,18 +54,18 @@ impl Fence<'_> {
             ..Failure::of_handler(format!("{what}: {}", FailureText::of_error(error).as_str()))
         };
         match answer {
-            CommitOutcome::Aborted => Failure::of_handler(format!(
+            CommitOutcome::Aborted => Failure::bug(format!(
                 "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
                  return the error, or run what may fail in `tx.savepoint()`",
                 self.swallowed
                     .as_deref()
                     .unwrap_or("the error is not known")
             )),
-            CommitOutcome::Uneven(depth) => Failure::of_handler(format!(
+            CommitOutcome::Uneven(depth) => Failure::bug(format!(
                 "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
                  released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
             )),
-            CommitOutcome::Garbled => Failure::of_handler(
+            CommitOutcome::Garbled => Failure::bug(
                 "the handler left a statement half-read (a COPY), so the database's answers no longer belong to \
                  their statements; read it to its end",
             ),
@@ -74,7 +74,7 @@ impl Fence<'_> {
             }
             CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),
             CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
-            _ => Failure::of_handler(
+            _ => Failure::bug(
                 "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
                  statement that implies one), or removed or changed its claim; leave both to the runtime",
             ),

@@ -44,6 +44,10 @@ pub(crate) async fn handle<Db: InboxDatabase>(
         }
         // It may be in the middle of a statement.
         Err(Unhandled::TimedOut | Unhandled::CutOff) => session.close().await,
+        // Rolled back first, so that its locks are free when the message comes again.
+        Err(Unhandled::Failed(ref failure)) if failure.spoils_session() => {
+            let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+        }
         _ => worker.roll_back(session).await,
     }
     let spec = &group.handler.spec;
@@ -128,7 +132,7 @@ async fn call_with_each<Db: InboxDatabase>(
             Err(
                 Unhandled::Undecodable(_)
                 | Unhandled::Failed(Failure {
-                    cause: None | Some(ErrorClass::Statement),
+                    cause: None | Some(ErrorClass::Statement | ErrorClass::Other),
                     ..
                 }),
             ) if has_savepoints => {
@@ -191,7 +195,10 @@ async fn call<Db: InboxDatabase>(
     interrupted?;
     called.unwrap_or_else(|panic| {
         let text = format!("the handler panicked: {}", panic_text(&*panic));
-        Err(Unhandled::Failed(Failure::of_handler(text)))
+        Err(Unhandled::Failed(Failure {
+            cause: session.cause_of(None),
+            ..Failure::bug(text)
+        }))
     })
 }
 
@@ -214,7 +221,7 @@ fn classify<Db: InboxDatabase>(
                 FailureKind::Handler(error.delay())
             };
             Failure {
-                cause: session.cause_of(&error),
+                cause: session.cause_of(Some(&error)),
                 ..Failure::new(kind, &error)
             }
         }

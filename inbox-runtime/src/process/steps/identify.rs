@@ -6,7 +6,7 @@ use std::time::Instant;
 use inbox_core::{InboxDatabase, MessageId};
 use smallvec::SmallVec;
 
-use crate::model::{Context, Job, Registered, Task};
+use crate::model::{Context, Job, Registered, Status};
 use crate::process::worker::{Group, Member, Refusal, State, Worker};
 use crate::wait::Taken;
 
@@ -15,8 +15,8 @@ pub(crate) enum Work<Db: InboxDatabase> {
     Group(Group<Db>),
     /// It becomes a dead letter.
     Refused(Taken<Job<Db>>, Refusal),
-    /// Its type is ignored, or all its tasks still wait.
-    NothingDue(Taken<Job<Db>>),
+    /// Its type is ignored, or it still waits.
+    NotDue(Taken<Job<Db>>),
 }
 
 /// Waits for work; `None` at the shutdown.
@@ -44,10 +44,10 @@ pub(super) fn gather<Db: InboxDatabase>(
     if job.is_void() {
         return None;
     }
-    if !job.advance_to_due_task() {
-        return Some(Work::NothingDue(job));
+    if !job.take_turn() {
+        return Some(Work::NotDue(job));
     }
-    let handler = match job.task().handler.clone() {
+    let handler = match job.handler.clone() {
         Ok(handler) => handler,
         Err(why) => return Some(Work::Refused(job, Refusal::NoHandler(why))),
     };
@@ -71,7 +71,7 @@ pub(super) fn gather<Db: InboxDatabase>(
 fn limit<Db: InboxDatabase>(cx: &Context<Db>, handler: &Registered<Db>, job: &Job<Db>) -> usize {
     let batch = handler.spec.batch.map(|batch| batch.max);
     job.group_limit.or(batch).unwrap_or_else(|| {
-        let fair_share = (cx.queue.len() + 1).div_ceil(cx.concurrency.get());
+        let fair_share = cx.queue.fair_share(handler.lane);
         let is_ordered = job.ordering_key.is_some();
         handler.sharing.limit(is_ordered).min(fair_share)
     })
@@ -79,7 +79,7 @@ fn limit<Db: InboxDatabase>(cx: &Context<Db>, handler: &Registered<Db>, job: &Jo
 
 fn fill<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut Group<Db>) {
     while group.members.len() < group.limit
-        && let Some(job) = cx.queue.try_take(worker)
+        && let Some(job) = cx.queue.try_take_more(worker)
     {
         offer(cx, group, job);
     }
@@ -90,7 +90,8 @@ fn offer<Db: InboxDatabase>(cx: &Context<Db>, group: &mut Group<Db>, job: Taken<
     let (handler, first) = (&group.handler, &group.members[0].job);
     let limit = job.group_limit.unwrap_or(usize::MAX).min(group.limit);
     let fits = group.members.len() < limit
-        && matches!(&*job.tasks, [Task { handler: Ok(own), .. }] if Arc::ptr_eq(own, handler))
+        && job.status == Status::Open
+        && matches!(&job.handler, Ok(own) if Arc::ptr_eq(own, handler))
         && (job.ordering_key.is_some() == first.ordering_key.is_some()
             || handler.spec.batch.is_some())
         && !job.is_void();
@@ -124,9 +125,9 @@ fn enter<Db: InboxDatabase>(
 /// Lets a batch fill up for as long as its handler says. Nothing is claimed meanwhile.
 async fn linger<Db: InboxDatabase>(cx: &Context<Db>, worker: usize, group: &mut Group<Db>) {
     while let Some(until) = lingers_until(group) {
-        let taking = tokio::time::timeout_at(until.into(), cx.queue.take(worker));
+        let taking = tokio::time::timeout_at(until.into(), cx.queue.take_more(worker));
         match cx.unless_stopped(taking).await {
-            Some(Ok(job)) => offer(cx, group, job),
+            Some(Ok(Some(job))) => offer(cx, group, job),
             // What came under this worker's ordering keys may have woken another.
             _ => return fill(cx, worker, group),
         }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use inbox_core::InboxDatabase;
 
-use crate::model::{Job, Retry, Status, Task};
+use crate::model::{Job, Retry, Status};
 use crate::process::worker::{Jobs, Worker, hand_back};
 
 enum Next {
-    /// Every consumer has finished.
+    /// The delivery is acked when all its jobs have come here.
     Ack,
-    /// A task is due now: the same in another group, or the next consumer's.
+    /// It is due now, in another group.
     Requeue,
     /// It waits at its source.
     HandBack(Option<Duration>),
@@ -23,8 +23,8 @@ enum Next {
 pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs: Jobs<Db>) {
     let cx = worker.cx;
     let (mut requeued, mut handed_back) = (Vec::new(), Vec::new());
-    for mut job in jobs {
-        match next(&mut job, cx.settings.longest_delay_in_memory) {
+    for job in jobs {
+        match next(&job, cx.settings.longest_delay_in_memory) {
             Next::Ack => worker.unacked.push(job.release()),
             Next::Requeue => requeued.push(job),
             Next::HandBack(delay) => handed_back.push((job.release(), delay)),
@@ -41,26 +41,17 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     worker.unacked.ack_if_durable().await;
 }
 
-fn next<Db: InboxDatabase>(job: &mut Job<Db>, longest_in_memory: Duration) -> Next {
-    if job.advance_to_due_task() {
-        return Next::Requeue;
-    }
-    let waiting = job.tasks.iter().filter_map(|task| match task.status {
-        Status::Finished(_) => None,
-        Status::Waiting { until, why } => Some((until, why)),
-        Status::Open => Some((Instant::now(), Retry::Requeue)),
-    });
-    let Some(until) = waiting.clone().map(|(until, _)| until).min() else {
-        return Next::Ack;
+fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
+    let (until, why) = match job.status {
+        Status::Finished => return Next::Ack,
+        Status::Open => return Next::Requeue,
+        Status::Waiting { until, why } => (until, why),
     };
-    let delay = until.saturating_duration_since(Instant::now());
-    let mut reasons = waiting.map(|(_, why)| why);
-    if reasons.clone().any(|why| why == Retry::CutOff) {
+    if why == Retry::CutOff {
         return Next::HandBack(None);
     }
-    if reasons.all(|why| job.broker_can_delay(delay, why))
-        && !job.tasks.iter().any(Task::has_unwritten_state)
-    {
+    let delay = until.saturating_duration_since(Instant::now());
+    if job.broker_can_delay(delay, why) && !job.has_unwritten_state() {
         return Next::HandBack(Some(delay));
     }
     match job.time_left() {

@@ -83,7 +83,7 @@ fn compare<Db: InboxDatabase>(
             continue;
         }
         if !cx.settings.dead_letter_collisions {
-            report_collision(key, "was processed before");
+            report_collision(&member.job, key, "was processed before");
         } else if is_single {
             return Err(Abort::Collision);
         } else {

@@ -5,8 +5,12 @@
 
 use inbox_core::InboxDatabase;
 
+use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Finished, Outcome, Retry};
-use crate::process::worker::{Group, Worker, statement};
+use crate::process::worker::{Group, Worker, infrastructure, statement};
+
+/// After so many the next pass takes the open start as its own.
+const TRIES_TO_END: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
@@ -21,10 +25,10 @@ pub(super) async fn count<Db: InboxDatabase>(
     group: &mut Group<Db>,
 ) -> Result<Start, Retry> {
     let (handler, member) = group.first();
-    if !member.job.is_redelivered || member.job.task().has_open_start {
+    if !member.job.receipt.is_redelivered || member.job.has_open_start {
         return Ok(Start::Ordinary);
     }
-    let below = Some(handler.spec.max_attempts);
+    let below = Some(handler.spec.max_attempts.unwrap_or(u32::MAX));
     Box::pin(write(worker, group, below)).await
 }
 
@@ -49,15 +53,21 @@ async fn write<Db: InboxDatabase>(
 ) -> Result<Start, Retry> {
     let (handler, member) = group.first();
     let mut session = worker.session().await?;
+    let what = "counting the start";
     let counting = session.record_start(&worker.cx.begin, member.key(handler), below);
-    let counted = statement("counting the start", counting).await?;
+    let counted = limited(STATEMENT_LIMIT, what, counting)
+        .await
+        .map_err(|error| {
+            // It may be counted all the same, and must be ended: a network that flaps is no crash.
+            member.job.has_open_start = !Db::is_known_rollback(&error);
+            infrastructure(what, &error)
+        })?;
     worker.keep(session);
-    let task = member.job.task_mut();
     if counted.is_none() {
-        task.has_counts = true;
+        member.job.has_counts = true;
         return Ok(Start::Suspect);
     }
-    task.has_open_start = true;
+    member.job.has_open_start = true;
     Ok(Start::Ordinary)
 }
 
@@ -69,23 +79,30 @@ pub(crate) async fn end<Db: InboxDatabase>(
 ) {
     let (handler, member) = group.first();
     let outcome = member.outcome(outcome);
-    let task = member.job.task_mut();
+    let job = &mut member.job;
     let is_duplicate = outcome == Ok(Finished::Duplicate);
     // The commit has removed the counts; a dead letter keeps them.
     if matches!(outcome, Ok(Finished::Processed | Finished::DeadLetter)) {
-        task.has_open_start = false;
+        job.has_open_start = false;
     }
-    // One try. If the database is away, the next pass takes the open start as its own.
-    if (task.has_open_start || (is_duplicate && task.has_counts))
-        && let Ok(mut session) = worker.try_session().await
-    {
+    if !(job.has_open_start || (is_duplicate && job.has_counts)) {
+        return;
+    }
+    // This waits out an outage. The delivery may not survive that, and then nobody else knows of the start.
+    for _ in 0..TRIES_TO_END {
+        let session = match worker.try_session().await {
+            Err(_) => worker.session().await,
+            session => session,
+        };
+        let Ok(mut session) = session else { return };
         let forgetting = session.forget_start(&worker.cx.begin, member.key(handler), is_duplicate);
         if statement("ending the start", Box::pin(forgetting))
             .await
             .is_ok()
         {
             worker.keep(session);
-            member.job.task_mut().has_open_start = false;
+            member.job.has_open_start = false;
+            return;
         }
     }
 }

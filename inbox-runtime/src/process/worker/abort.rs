@@ -49,6 +49,8 @@ pub(crate) struct Failure {
 pub(crate) enum FailureKind {
     /// The handler's, with the delay that it asked for.
     Handler(Option<Duration>),
+    /// The handler's, of a kind that a repeat does not mend: a panic, a misuse of the transaction.
+    Bug,
     /// The handler says that the message can never succeed.
     Rejected,
     /// A handler's argument cannot be provided.
@@ -64,6 +66,19 @@ impl Failure {
             text: FailureText::of_error(error),
             cause: None,
         }
+    }
+
+    pub(crate) fn bug(text: impl fmt::Display) -> Self {
+        Self {
+            kind: FailureKind::Bug,
+            ..Self::of_handler(text)
+        }
+    }
+
+    /// Whether the session must be closed. A panic may be the driver's, over a column that is no longer where it was.
+    pub(crate) fn spoils_session(&self) -> bool {
+        matches!(self.kind, FailureKind::Bug)
+            || self.cause.is_some_and(ErrorClass::spoils_connection)
     }
 
     pub(crate) fn of_handler(text: impl fmt::Display) -> Self {

@@ -110,9 +110,18 @@ impl<Db: InboxDatabase> Member<Db> {
     }
 
     /// Failures and crashes before this attempt.
+    pub(crate) fn earlier(&self) -> Counted {
+        let Counted {
+            attempts, starts, ..
+        } = self.counted();
+        Counted::new(
+            attempts,
+            starts.saturating_sub(self.job.has_open_start.into()),
+        )
+    }
+
     pub(crate) fn earlier_attempts(&self) -> u32 {
-        let own_start = u32::from(self.job.task().has_open_start);
-        self.counted().all().saturating_sub(own_start)
+        self.earlier().all()
     }
 
     /// The dead letter or the parked copy that stands in its way.
@@ -194,14 +203,19 @@ impl<Db: InboxDatabase> Group<Db> {
     }
 
     /// Records the group's outcome in its jobs. They are no longer in flight.
-    pub(crate) fn finish(self, cx: &Context<Db>, outcome: Outcome) -> Jobs<Db> {
+    pub(crate) fn finish(self, outcome: Outcome) -> Jobs<Db> {
         if self.is_fresh && outcome.is_ok() {
             let took = self.begun.elapsed();
             self.handler.sharing.note_success(self.members.len(), took);
         }
         let finish = |mut member: Member<Db>| {
             let outcome = member.outcome(outcome);
-            record(cx, &mut member.job, Some(&member.id), outcome);
+            if outcome == Ok(Finished::Processed) {
+                self.handler
+                    .recovery
+                    .note_success(member.counted().attempts);
+            }
+            record(&mut member.job, Some(&member.id), outcome);
             member.job
         };
         self.members.into_iter().map(finish).collect()
@@ -209,7 +223,7 @@ impl<Db: InboxDatabase> Group<Db> {
 
     /// Returns its jobs to the queue as they were.
     pub(crate) fn put_back(self, cx: &Context<Db>) {
-        for job in self.finish(cx, Err(Retry::Requeue)).into_iter().rev() {
+        for job in self.finish(Err(Retry::Requeue)).into_iter().rev() {
             cx.queue.put_back(job);
         }
     }

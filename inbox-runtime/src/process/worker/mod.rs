@@ -9,6 +9,6 @@ mod verdicts;
 
 pub(super) use abort::{Abort, Barred, Failure, FailureKind, Refusal};
 pub(super) use group::{Answers, Group, Jobs, Member, State};
-pub(super) use report::{infrastructure, record, report_collision, statement};
+pub(super) use report::{infrastructure, record, report_collision, statement, storing};
 pub(super) use state::Worker;
 pub(crate) use verdicts::hand_back;

@@ -6,9 +6,8 @@ use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Finished, Job, Outcome, Retry};
 use crate::observe::Event;
 
-/// Records the outcome of a job's current task: in the counters, in the log and in the job.
+/// Records the outcome of a job: in the counters, in the log and in the job.
 pub(crate) fn record<Db: InboxDatabase>(
-    cx: &Context<Db>,
     job: &mut Job<Db>,
     id: Option<&MessageId>,
     outcome: Outcome,
@@ -22,14 +21,19 @@ pub(crate) fn record<Db: InboxDatabase>(
         Err(Retry::Failed(_)) => ("retry", None),
         Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
         Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
-        Err(Retry::Infrastructure(_)) => ("undecided", Some(Event::Infrastructure)),
+        Err(Retry::Paused) => ("paused", None),
+        Err(Retry::Infrastructure(_) | Retry::LostConnection) => {
+            ("undecided", Some(Event::Infrastructure))
+        }
         Err(Retry::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
         Err(Retry::CutOff | Retry::Requeue | Retry::Regroup(_)) => return job.record(outcome),
     };
-    let handler = job.task().handler.as_ref().ok();
+    let handler = job.handler.as_ref().ok();
     if let Some(event) = event {
-        let counters = handler.map_or(cx.monitor.unrouted(), |handler| &handler.counters);
-        counters.count(event);
+        job.counters().count(event);
+    }
+    if outcome == Ok(Finished::Processed) {
+        end_pause(job);
     }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),
@@ -45,6 +49,33 @@ pub(crate) fn record<Db: InboxDatabase>(
         }
     );
     job.record(outcome);
+}
+
+/// A success shows that neither its source nor its handler refuses everything.
+fn end_pause<Db: InboxDatabase>(job: &Job<Db>) {
+    let was_paused =
+        job.route.unrouted.refusals.note_success() | job.counters().refusals.note_success();
+    if was_paused && let Ok(handler) = &job.handler {
+        handler.recovery.note_recovered();
+        tracing::info!(consumer = %handler.consumer, source = job.route.source, "a message succeeded; the pause is over");
+    }
+}
+
+/// Like [`statement`], for one that stores a dead letter or parks a message: without it the delivery is stuck.
+pub(crate) async fn storing<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    job: &Job<Db>,
+    what: &'static str,
+    statement: impl Future<Output = Result<(), sqlx::Error>>,
+) -> Result<(), Retry> {
+    let answer = limited(STATEMENT_LIMIT, what, statement).await;
+    answer.map_err(|error| {
+        job.counters().count(Event::NotStored);
+        let error = FailureText::of_error(&error);
+        cx.monitor
+            .report_fault(&format!("{what} failed"), error.as_str());
+        Retry::Infrastructure(None)
+    })
 }
 
 /// Runs statements of ours within their time limit. After an error the caller must drop the session, as `?` does.
@@ -66,7 +97,12 @@ pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
 }
 
 /// Two payloads came under one id, and the second is dropped.
-pub(crate) fn report_collision(key: ClaimKey<'_>, state_of_the_first: &str) {
+pub(crate) fn report_collision<Db: InboxDatabase>(
+    job: &Job<Db>,
+    key: ClaimKey<'_>,
+    state_of_the_first: &str,
+) {
+    job.counters().count(Event::Collision);
     tracing::error!(
         consumer = key.consumer,
         message_id = key.message_id,

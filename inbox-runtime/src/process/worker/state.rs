@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_core::{Claim, Claimed, Claims, ErrorClass, FailureText, InboxDatabase, Session};
 
@@ -30,6 +30,10 @@ pub(crate) struct Worker<'cx, Db: InboxDatabase> {
     pub(crate) number: usize,
     /// Between two transactions.
     session: Option<Session<Db>>,
+    /// When its connection returns to the pool, however busy it is. Only there is one closed for its age.
+    release_at: Option<Instant>,
+    /// A second connection, open while a message runs that has lost its own before.
+    pub(crate) witness: Option<Box<Db::Connection>>,
     /// The group that follows the one in work.
     pub(crate) next: Option<Group<Db>>,
     /// Its open transaction, if that began in the round trip that ended the one before.
@@ -45,6 +49,8 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
             cx,
             number,
             session: None,
+            release_at: None,
+            witness: None,
             next: None,
             claimed_ahead: None,
             unacked: Unacked::new(cx),
@@ -55,6 +61,9 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
     /// The next job of the queue; `None` at the shutdown.
     pub(crate) async fn take_job(&mut self) -> Option<Taken<Job<Db>>> {
         let cx = self.cx;
+        if self.session_time_left().is_zero() {
+            Box::pin(self.rest()).await;
+        }
         if cx.stop.is_cancelled() {
             return None;
         }
@@ -74,11 +83,19 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         {
             self.keep(session);
         }
-        if let Ok(job) = tokio::time::timeout(RELEASE_AFTER, &mut taking).await {
+        let release_after = RELEASE_AFTER.min(self.session_time_left());
+        if let Ok(job) = tokio::time::timeout(release_after, &mut taking).await {
             return job;
         }
         self.rest().await;
         taking.await
+    }
+
+    /// For how long it may still keep its session.
+    pub(crate) fn session_time_left(&self) -> Duration {
+        self.release_at.map_or(Duration::MAX, |at| {
+            at.saturating_duration_since(Instant::now())
+        })
     }
 
     /// Lets other workers have the next group.
@@ -115,6 +132,9 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         let what = "taking a connection from the pool";
         let opening = Box::pin(Session::open(&self.cx.pool, Arc::clone(&self.cx.layout)));
         let opened = limited(STATEMENT_LIMIT, what, opening).await;
+        // The pool does not tell a connection's age, so it gets it back often enough to look.
+        let lifetime = self.cx.pool.options().get_max_lifetime();
+        self.release_at = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime / 10));
         let database = self.cx.monitor.database();
         match &opened {
             Ok(_) => database.note_up(),
@@ -160,14 +180,13 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
                 self.roll_back(session).await;
                 Retry::InProgressElsewhere
             }
-            ErrorClass::Statement => {
-                tracing::error!(
-                    error = text.as_str(),
-                    "the claim failed: the schema, the privileges or the session are at fault; the message is tried again"
-                );
+            ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
+            _ => {
+                let what =
+                    "the claim failed: the schema, the privileges or the session are at fault";
+                self.cx.monitor.report_fault(what, text.as_str());
                 Retry::Infrastructure(Some(backoff::misconfigured(1)))
             }
-            _ => infrastructure("the claim", &error),
         })
     }
 

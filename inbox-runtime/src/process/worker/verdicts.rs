@@ -1,4 +1,4 @@
-//! Sends verdicts to the source of a delivery. This consumes the job, so each is settled once.
+//! Sends verdicts to the source of a delivery. Its last job does, and that consumes it, so each is settled once.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -6,45 +6,61 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::{InboxDatabase, Settle, SettleToken, Verdict};
+use smallvec::SmallVec;
 
-use crate::model::{Context, Job};
+use crate::model::{Context, Job, Receipt, Route};
 use crate::observe::Step;
 
 /// How long a worker waits for the broker's answer.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
+/// Deliveries whose last job has ended.
+type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Verdict); 1]>;
+
 /// Acks and removes all `jobs`.
 pub(super) async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
-    for job in jobs.iter() {
-        let id = job.envelope.id.as_deref().unwrap_or_default();
-        cx.hook.reach(Step::BeforeAck, id);
-    }
-    settle_all(jobs, Verdict::Ack).await;
+    let closed = jobs.drain(..).filter_map(|job| {
+        let (receipt, verdict) = job.receipt.close(Verdict::Ack)?;
+        if verdict == Verdict::Ack {
+            let id = job.envelope.id.as_deref().unwrap_or_default();
+            cx.hook.reach(Step::BeforeAck, id);
+        }
+        Some((job.route, receipt, verdict))
+    });
+    let closed = closed.collect();
+    settle_all(closed).await;
 }
 
-/// Asks the sources to deliver these messages again. Returns how many they are.
+/// Asks the sources to deliver these messages again. Returns how many jobs they are.
 pub(crate) async fn hand_back<Db: InboxDatabase>(
-    mut jobs: Vec<Job<Db>>,
+    jobs: Vec<Job<Db>>,
     delay: Option<Duration>,
 ) -> usize {
     let count = jobs.len();
-    settle_all(&mut jobs, Verdict::HandBack { delay }).await;
+    let closed = jobs.into_iter().filter_map(|job| {
+        let (receipt, verdict) = job.receipt.close(Verdict::HandBack { delay })?;
+        Some((job.route, receipt, verdict))
+    });
+    let closed = closed.collect();
+    settle_all(closed).await;
     count
 }
 
-/// One call for each run of jobs of the same assignment.
-async fn settle_all<Db: InboxDatabase>(jobs: &mut Vec<Job<Db>>, verdict: Verdict) {
-    let mut jobs = jobs.drain(..).peekable();
-    while let Some(first) = jobs.next() {
-        let settle = &first.receipt.settle;
+/// One call for each run of deliveries of the same assignment.
+async fn settle_all<Db: InboxDatabase>(closed: Closed<Db>) {
+    let mut closed = closed.into_iter().peekable();
+    while let Some((route, first, verdict)) = closed.next() {
+        let settle = &first.settle;
         let mut verdicts = vec![(first.token, verdict)];
         // Their places in the prefetch stay taken until the answer.
-        let mut receipts = Vec::new();
-        while let Some(job) = jobs.next_if(|job| Arc::ptr_eq(&job.receipt.settle, settle)) {
-            verdicts.push((job.token, verdict));
-            receipts.push(job.receipt);
+        let mut slots = Vec::new();
+        while let Some((_, next, verdict)) =
+            closed.next_if(|(_, next, _)| Arc::ptr_eq(&next.settle, settle))
+        {
+            verdicts.push((next.token, verdict));
+            slots.push(next.slot);
         }
-        send(&first.route.source, &**settle, verdicts).await;
+        send(&route.source, &**settle, verdicts).await;
     }
 }
 

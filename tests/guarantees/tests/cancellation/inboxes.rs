@@ -184,7 +184,7 @@ async fn inbox<Db: TestDatabase>(
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)
-        .broken_after(u32::MAX)
+        .pause_after(u32::MAX)
         .retry(retry);
     register(builder).build().await.unwrap()
 }

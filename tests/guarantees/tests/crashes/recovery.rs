@@ -42,7 +42,7 @@ impl Shop {
             .await
             .unwrap();
         let monitor = inbox.monitor();
-        assert!(monitor.health().is_degraded(), "nothing was reached yet");
+        assert!(!monitor.health().is_ready(), "nothing was reached yet");
         Self {
             queue,
             monitor,
@@ -72,10 +72,7 @@ impl Shop {
             sandbox.ledger_total().await >= all
         })
         .await;
-        eventually("all is well", || async {
-            !self.monitor.health().is_degraded()
-        })
-        .await;
+        eventually("all is well", || async { self.monitor.health().is_ready() }).await;
     }
 
     /// Something is processed again, soon.
@@ -155,7 +152,7 @@ where
     .await;
     tokio::time::sleep(OUTAGE).await;
     let health = shop.monitor.health();
-    assert!(health.is_degraded(), "{health:?}");
+    assert!(!health.is_ready() && health.needs_attention(), "{health:?}");
     assert_eq!(health.database, Condition::Up);
     if all.wait().await.is_leader() {
         tokio::task::block_in_place(|| broker.again());

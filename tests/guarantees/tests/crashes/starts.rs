@@ -49,8 +49,7 @@ on_each_database! {
                 assert!(kills < 10, "the message kills for ever");
                 queue.until_consumed_by(0).await;
             }
-            // The first delivery is not counted; max_attempts is 5.
-            assert!((5..=7).contains(&kills), "{kills} kills");
+            assert_eq!(kills, 5, "the first death counts too (W8)");
             assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
             let text = sandbox.dead_letter_texts().await.remove(0);
             assert!(text.contains("5 attempts ended with their process"), "{text}");

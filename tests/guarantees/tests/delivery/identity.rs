@@ -383,7 +383,9 @@ on_each_database! {
                 .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
                 .state(calls.clone());
             let running = Running::start(inbox.build().await.unwrap());
-            broker.until_settled(attempt).await;
+            inbox_guarantees::eventually("the attempt", || async {
+                calls.of("billing").len() >= attempt
+            }).await;
             running.stop().await;
         }
         all_acked(&broker).await;

@@ -216,7 +216,7 @@ on_each_database! {
             Step::Fail("out of stock"),
             Step::Panic("index out of bounds"),
             Step::Sleep(Duration::from_secs(5)),
-            run("SELECT nothing"),
+            run("SELEKT"),
         ] {
             let crowd = crowd(Script::default().always("m-60", [step])).await;
             crowd.harmed_nobody(&["attempts_exhausted"]).await;
@@ -227,7 +227,7 @@ on_each_database! {
     /// The first failure is found out by running the others alone; those soon after it are taken back alone.
     #[tokio::test(flavor = "multi_thread")]
     async fn failures_soon_after_another_run_no_neighbour_again() {
-        for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELECT nothing")] {
+        for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
             let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
             let script = failing.iter().fold(Script::default(), |script, id| script.always(id, [step.clone()]));
             let crowd = crowd(script).await;

@@ -175,7 +175,7 @@ on_each_database! {
             .first_delay(Duration::from_millis(10))
             .longest_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.retry(retry).broken_after(25)
+            builder.retry(retry).pause_after(25)
         })
         .await;
         for id in &ids {
@@ -422,7 +422,7 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
             "wait {n} is too short"
         );
     }
-    assert_eq!(sandbox.attempts("m-1").await, 1);
+    assert_eq!(sandbox.attempts("m-1").await, 0);
     assert_eq!(sandbox.ledger_rows("m-1").await, 0);
     stage.stop().await;
 }
@@ -520,7 +520,11 @@ mod on_postgres {
         let (sandbox, stage) = stage(Script::default().always("m-1", idle)).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;
-        assert_runs(stage.script.runs("m-1"), 2, "max_attempts is 2");
+        assert_runs(
+            stage.script.runs("m-1"),
+            6,
+            "three losses for each of two attempts",
+        );
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(
             sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
@@ -631,7 +635,11 @@ mod on_mysql {
         let (sandbox, stage) = stage(Script::default().always("m-1", kill)).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;
-        assert_runs(stage.script.runs("m-1"), 2, "max_attempts is 2");
+        assert_runs(
+            stage.script.runs("m-1"),
+            6,
+            "three losses for each of two attempts",
+        );
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(
             sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,

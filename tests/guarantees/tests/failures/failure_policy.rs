@@ -293,7 +293,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let downstream = Arc::new(AtomicBool::new(false));
         let running = start(&sandbox, &broker, &Script::default(), relies::handler(), |builder| {
-            builder.state(Arc::clone(&downstream)).broken_after(2)
+            builder.state(Arc::clone(&downstream)).pause_after(2)
         }).await;
         for number in 0..ALL {
             broker.publish("orders", order(&format!("m-{number}")));
@@ -420,7 +420,7 @@ on_each_database! {
                 .lease(Duration::from_millis(250))
                 .longest_delay_in_memory(Duration::from_millis(1))
                 .poll_interval(Duration::from_millis(20))
-                .broken_after(1_000_000)
+                .pause_after(1_000_000)
                 .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).longest_delay(Duration::from_millis(120)))
                 .build().await.unwrap();
             inboxes.push(Running::start(inbox));

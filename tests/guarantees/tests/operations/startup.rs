@@ -214,7 +214,7 @@ on_each_database! {
             .commit_timeout(Duration::ZERO)
             .grace(Duration::MAX)
             .longest_delay_in_memory(Duration::ZERO)
-            .broken_after(0)
+            .pause_after(0)
             .messages_per_transaction(0)
             .build()
             .await
@@ -235,7 +235,7 @@ on_each_database! {
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
         assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
         assert_reported(&refused, &["transient_runs(0)"]);
-        for limit in ["claim_timeout(", "commit_timeout(", "grace(", "longest_delay_in_memory(", "broken_after(", "messages_per_transaction("] {
+        for limit in ["claim_timeout(", "commit_timeout(", "grace(", "longest_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);

@@ -177,7 +177,7 @@ macro_rules! at_level {
                 Ok(())
             }
 
-            #[inbox_handler(consumer = "billing")]
+            #[inbox_handler(consumer = "billing", max_attempts = 5)]
             async fn read_badly(_order: Older, _tx: &mut Tx<$Db>) -> Result<(), HandlerError> {
                 Ok(())
             }

@@ -1,0 +1,46 @@
+//! When nothing but refusals comes out, messages are kept in hand instead of becoming dead letters.
+//!
+//! They fill the prefetch, so their source stops delivering and the broker keeps the rest. One success ends the pause.
+
+use std::time::Duration;
+
+use inbox_core::{FailureText, InboxDatabase};
+
+use crate::model::{Job, Retry};
+
+/// How long a message that came from the database waits there. In hand, its lease would run out.
+const IN_THE_DATABASE: Duration = Duration::from_secs(10);
+
+/// `Ok`: this refusal is the message's own affair.
+pub(super) fn unless_paused<Db: InboxDatabase>(
+    job: &Job<Db>,
+    refusal: &FailureText,
+) -> Result<(), Retry> {
+    // Better a dead letter than dropped by a broker that has delivered it too often.
+    if !is_paused(job, refusal) || !job.has_deliveries_left() {
+        return Ok(());
+    }
+    Err(match job.receipt.stored {
+        Some(_) => Retry::Failed(IN_THE_DATABASE),
+        None => Retry::Paused,
+    })
+}
+
+/// Whether the job's handler, or else its source, is paused. Says so once a minute.
+pub(super) fn is_paused<Db: InboxDatabase>(job: &Job<Db>, refusal: &FailureText) -> bool {
+    let is_paused = job.is_paused();
+    if is_paused && job.counters().refusals.report.take_turn() {
+        tracing::error!(
+            source = job.route.source,
+            consumer = job
+                .handler
+                .as_ref()
+                .ok()
+                .map(|handler| handler.consumer.as_str()),
+            failure = refusal.as_str(),
+            "paused: every message is refused, so the rest is left waiting until one succeeds; correct or roll back \
+             the last deploy, or raise `pause_after` if these messages should be dead letters"
+        );
+    }
+    is_paused
+}

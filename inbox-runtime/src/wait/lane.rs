@@ -1,0 +1,170 @@
+//! One lane of the queue: first in, first out, and one worker at a time for each ordering key.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher as _};
+
+/// The hash of an ordering key. Two keys with one hash are ordered among each other, which harms nobody.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct OrderingKey(u64);
+
+impl OrderingKey {
+    pub(crate) fn of(key: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(key.as_bytes());
+        Self(hasher.finish())
+    }
+}
+
+/// An item of the queue.
+pub(crate) trait Ordered {
+    /// The number of its lane.
+    fn lane(&self) -> usize;
+
+    /// What it stays in order with, within its lane.
+    fn ordering_key(&self) -> Option<OrderingKey>;
+}
+
+pub(super) struct Lane<T> {
+    /// What any worker may take.
+    ready: VecDeque<Ready<T>>,
+    by_key: HashMap<OrderingKey, Keyed<T>>,
+    /// For each worker, the keys that it owns and under which more may wait.
+    owned: Vec<VecDeque<OrderingKey>>,
+    len: usize,
+}
+
+enum Ready<T> {
+    Item(T),
+    Key(OrderingKey),
+}
+
+/// The items of one ordering key.
+struct Keyed<T> {
+    waiting: VecDeque<T>,
+    /// The worker that has taken items, and how many.
+    owner: Option<(usize, usize)>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum End {
+    Front,
+    Back,
+}
+
+impl End {
+    fn put<T>(self, items: &mut VecDeque<T>, item: T) {
+        match self {
+            Self::Front => items.push_front(item),
+            Self::Back => items.push_back(item),
+        }
+    }
+}
+
+impl<T: Ordered> Lane<T> {
+    pub(super) fn new(workers: usize) -> Self {
+        Self {
+            ready: VecDeque::new(),
+            by_key: HashMap::new(),
+            owned: vec![VecDeque::new(); workers],
+            len: 0,
+        }
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn has_for_anybody(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn has_for(&self, worker: usize) -> bool {
+        self.has_for_anybody() || !self.owned[worker].is_empty()
+    }
+
+    /// Everything that waits, whoever owns its key.
+    pub(super) fn drain(&mut self) -> Vec<T> {
+        let mut drained = Vec::with_capacity(self.len);
+        for ready in self.ready.drain(..) {
+            if let Ready::Item(item) = ready {
+                drained.push(item);
+            }
+        }
+        self.by_key.retain(|_, keyed| {
+            drained.extend(keyed.waiting.drain(..));
+            keyed.owner.is_some()
+        });
+        self.len = 0;
+        drained
+    }
+
+    pub(super) fn put(&mut self, item: T, end: End) {
+        self.len += 1;
+        let Some(key) = item.ordering_key() else {
+            return end.put(&mut self.ready, Ready::Item(item));
+        };
+        let keyed = self.by_key.entry(key).or_insert_with(|| Keyed {
+            waiting: VecDeque::new(),
+            owner: None,
+        });
+        let is_listed = !keyed.waiting.is_empty();
+        end.put(&mut keyed.waiting, item);
+        match keyed.owner {
+            _ if is_listed => {}
+            None => end.put(&mut self.ready, Ready::Key(key)),
+            Some((worker, _)) => self.owned[worker].push_back(key),
+        }
+    }
+
+    /// What is ready comes first: a busy key must not keep its worker from all the others.
+    pub(super) fn take(&mut self, worker: usize) -> Option<T> {
+        let item = match self.ready.pop_front() {
+            Some(Ready::Item(item)) => item,
+            Some(Ready::Key(key)) => self.take_keyed(worker, key)?,
+            None => self.take_owned(worker)?,
+        };
+        self.len -= 1;
+        Some(item)
+    }
+
+    fn take_owned(&mut self, worker: usize) -> Option<T> {
+        loop {
+            let key = self.owned[worker].pop_front()?;
+            if let Some(item) = self.take_keyed(worker, key) {
+                return Some(item);
+            }
+        }
+    }
+
+    fn take_keyed(&mut self, worker: usize, key: OrderingKey) -> Option<T> {
+        let keyed = self.by_key.get_mut(&key)?;
+        let item = keyed.waiting.pop_front()?;
+        let (_, taken) = keyed.owner.get_or_insert((worker, 0));
+        *taken += 1;
+        if !keyed.waiting.is_empty() {
+            self.owned[worker].push_back(key);
+        }
+        Some(item)
+    }
+
+    /// The owner is done with one item. Returns whether the key became ready for others.
+    pub(super) fn release(&mut self, key: OrderingKey, then: End) -> bool {
+        let Some(keyed) = self.by_key.get_mut(&key) else {
+            return false;
+        };
+        match keyed.owner.take() {
+            Some((worker, taken)) if taken > 1 => {
+                keyed.owner = Some((worker, taken - 1));
+                return false;
+            }
+            Some((worker, _)) => self.owned[worker].retain(|owned| *owned != key),
+            None => {}
+        }
+        if keyed.waiting.is_empty() {
+            self.by_key.remove(&key);
+            return false;
+        }
+        then.put(&mut self.ready, Ready::Key(key));
+        true
+    }
+}

@@ -1,0 +1,259 @@
+//! A partner that is slow or away: other consumers go on, messages outlast it, and the instance stays ready.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
+use inbox_guarantees::{
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{
+    Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, Verdict,
+    inbox_handler,
+};
+use sqlx::{Postgres, Sqlite};
+
+const HOUR: Duration = Duration::from_hours(1);
+const AWAY: Step = Step::Fail("the partner is away");
+
+fn every(delay: Duration) -> RetryPolicy {
+    RetryPolicy::default()
+        .first_delay(delay)
+        .longest_delay(delay)
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing", order_by = "payload:/account", own_transaction = true)]
+    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        script.play(&id, tx).await?;
+        match id.as_str() {
+            "asks" => Err(HandlerError::retry_after(HOUR, "not before noon")),
+            _ => Ok(()),
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_waits_goes_at_once_when_the_handler_works_again_here_or_after_a_deploy() {
+        for is_deployed in [false, true] {
+            let sandbox = Db::fresh(4).await;
+            let ids: Vec<_> = (0..10).map(|n| format!("m-{n}")).collect();
+            let script = ids.iter().fold(Script::default(), |script, id| script.once(id, [AWAY]));
+            let start = || Stage::start(&sandbox.pool, script.clone(), charge::handler(), |builder| {
+                builder.retry(every(HOUR)).poll_interval(Duration::from_millis(50))
+            });
+            let mut stage = start().await;
+            for id in &ids {
+                stage.deliver(id).await;
+            }
+            let health = stage.monitor.health();
+            assert!(health.is_ready() && health.needs_attention(), "{health:?}");
+            assert_eq!(health.failing_consumers, ["billing"]);
+            if is_deployed {
+                stage.stop().await;
+                stage = start().await;
+            }
+            stage.deliver("new").await;
+            eventually("all are booked", || async { sandbox.ledger_total().await == 11 }).await;
+            assert!(!stage.monitor.health().needs_attention());
+            stage.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_default_gives_up_after_a_day() {
+        let sandbox = Db::fresh(4).await;
+        let mut script = Script::default();
+        for (id, hours) in [("young", 23), ("old", 25)] {
+            script = script.always(id, [AWAY]);
+            let first = Db::in_seconds(-hours * 3600);
+            Db::run(&sandbox.pool, &format!(
+                "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, first_failed_at, last_failure) \
+                 VALUES ('{id}', 'billing', 300, {first}, '')"
+            )).await;
+        }
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
+        stage.deliver("young").await;
+        stage.deliver("old").await;
+        stage.stop().await;
+        for (table, id) in [("inbox_messages", "young"), ("inbox_dead_letters", "old")] {
+            assert_eq!(Db::texts(&sandbox.pool, &format!("SELECT message_id FROM {table}")).await, [id]);
+        }
+    }
+}
+
+fn on<Db: TestDatabase>(
+    pool: &sqlx::Pool<Db>,
+    broker: &MemoryBroker,
+    capabilities: Capabilities,
+) -> InboxBuilder<Db> {
+    Inbox::builder(pool.clone())
+        .source("orders", broker.queue("orders").behave_as(capabilities))
+        .poll_interval(Duration::from_millis(20))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_only_what_a_repeat_cannot_mend_ends_after_five_attempts() {
+    let violation = "INSERT INTO accounts VALUES ('acc-1', 0)";
+    let twelve_times = |steps: Vec<Step>| vec![steps; 12].into_iter().chain([Vec::new()]);
+    let script = Script::default()
+        .first("away", twelve_times(vec![AWAY]))
+        .first("expected", twelve_times(vec![swallow(violation), AWAY]))
+        .always("constraint", [run(violation)])
+        .always("hidden", [Step::RunHidden(violation.into())])
+        .always("panic", [Step::Panic("boom")]);
+    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    // Like JetStream with `max_deliver`.
+    broker.limit_deliveries("orders", 5);
+    let builder = on(
+        &sandbox.pool,
+        &broker,
+        Capabilities::new().longest_delay(HOUR),
+    )
+    .register(sqlite::charge::handler())
+    .state(script.clone())
+    .retry(every(Duration::from_millis(5)));
+    let running = Running::start(builder.build().await.unwrap());
+    let ids = ["away", "expected", "constraint", "hidden", "panic"];
+    for id in ids {
+        broker.publish("orders", order(id));
+    }
+    all_acked(&broker).await;
+    running.stop().await;
+    assert_eq!(ids.map(|id| script.runs(id)), [13, 13, 5, 5, 5]);
+    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 3]);
+    sandbox
+        .assert_stored_exactly(["away", "expected"].map(String::from))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delay_that_the_handler_asked_for_is_not_cut_short() {
+    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let script = Script::default().once("m-1", [AWAY]).once("m-2", [AWAY]);
+    let builder = on(&sandbox.pool, &broker, Capabilities::new())
+        .register(sqlite::charge::handler())
+        .state(script.clone())
+        .retry(every(HOUR));
+    let running = Running::start(builder.build().await.unwrap());
+    for id in ["asks", "m-1", "m-2", "new"] {
+        broker.publish("orders", order(id));
+    }
+    eventually("the others are woken", || async {
+        sandbox.ledger_total().await == 3
+    })
+    .await;
+    running.stop().await;
+    assert_eq!(script.runs("asks"), 1);
+}
+
+#[derive(Default)]
+struct Partner {
+    calls: AtomicUsize,
+    answers: AtomicBool,
+}
+
+#[inbox_handler(consumer = "invoices", timeout = "5m")]
+async fn invoice(
+    _: OrderPlaced,
+    _: &mut Tx<Postgres>,
+    State(partner): State<Arc<Partner>>,
+) -> Result<(), HandlerError> {
+    partner.calls.fetch_add(1, SeqCst);
+    while !partner.answers.load(SeqCst) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(())
+}
+
+/// Both consumers take each message, and the slow one was registered first.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_that_waits_for_its_partner_holds_up_no_other() {
+    for (limit, workers) in [(None, 3), (Some(1), 1)] {
+        let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
+        let partner = Arc::new(Partner::default());
+        let mut builder = on(&sandbox.pool, &broker, Capabilities::new())
+            .register(invoice::handler())
+            .register(postgres::charge::handler())
+            .state(Script::default())
+            .state(Arc::clone(&partner));
+        if let Some(limit) = limit {
+            builder = builder.consumer_concurrency("invoices", limit);
+        }
+        let inbox = builder.build().await.unwrap();
+        let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+        for n in 1..=10 {
+            broker.publish("orders", order(&format!("m-{n}")));
+            eventually("it is booked", || async {
+                sandbox.ledger_total().await == n
+            })
+            .await;
+        }
+        eventually("its workers wait", || async {
+            partner.calls.load(SeqCst) == workers
+        })
+        .await;
+        assert!(broker.settled().is_empty(), "acked before both had it");
+        assert!(monitor.health().is_ready());
+
+        let stopping = tokio::spawn(running.stop());
+        eventually("it says that it stops", || async {
+            monitor.health().is_stopping
+        })
+        .await;
+        assert!(!monitor.health().is_ready() && !monitor.health().needs_attention());
+        partner.answers.store(true, SeqCst);
+        stopping.await.unwrap();
+        let acks = broker
+            .settled()
+            .into_iter()
+            .filter(|one| one.verdict == Verdict::Ack);
+        assert_eq!(acks.count(), workers);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
+    let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
+    let partner = Arc::new(Partner::default());
+    let builder = on(&sandbox.pool, &broker, Capabilities::new())
+        .register(invoice::handler())
+        .register(postgres::charge::handler())
+        .state(Script::default().always("m-1", [AWAY]))
+        .state(Arc::clone(&partner))
+        .retry(every(HOUR))
+        .longest_delay_in_memory(HOUR);
+    let running = Running::start(builder.build().await.unwrap());
+    broker.publish("orders", order("m-1"));
+    eventually("one has failed and one runs", || async {
+        sandbox.attempts("m-1").await == 1 && partner.calls.load(SeqCst) == 1
+    })
+    .await;
+    tokio::join!(running.stop(), async {
+        // So that the one that succeeds is the last.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        partner.answers.store(true, SeqCst);
+    });
+    assert_eq!(sandbox.claims("m-1").await, 1);
+    let verdicts: Vec<_> = broker.settled().iter().map(|one| one.verdict).collect();
+    assert_eq!(verdicts, [Verdict::HandBack { delay: None }]);
+}
+
+#[tokio::test]
+async fn a_limit_for_a_consumer_must_be_possible() {
+    let sandbox = Sqlite::fresh(2).await;
+    let builder = on(&sandbox.pool, &MemoryBroker::new(), Capabilities::new())
+        .register(sqlite::charge::handler())
+        .state(Script::default())
+        .consumer_concurrency("biling", 1)
+        .consumer_concurrency("billing", 0);
+    assert_eq!(
+        builder.build().await.unwrap_err().problems(),
+        [
+            r#"consumer_concurrency("biling", 1) names no consumer; the consumers are `billing`"#,
+            r#"consumer_concurrency("billing", 0) must be between 1 and the concurrency of 1"#
+        ]
+    );
+}
