@@ -133,6 +133,12 @@ impl FaultProxy {
         self.control.plan().at_commit.extend(strikes);
     }
 
+    /// How many connections are open.
+    #[must_use]
+    pub fn connections(&self) -> usize {
+        self.control.cuts.receiver_count()
+    }
+
     /// How many COMMITs were struck.
     #[must_use]
     pub fn struck(&self) -> usize {

@@ -1,4 +1,4 @@
-//! The consumer process: two inboxes with a handler for each way of dispatch.
+//! The consumer process: three inboxes, with a handler for each way of dispatch.
 //!
 //! It tells its [`Tally`] on its output. The end of its input is the signal to shut down.
 
@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, Shared};
 use inbox_guarantees::child::{die, say};
+use inbox_guarantees::clock::SettableClock as _;
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, bill, on_each_database, sqlite_pool};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
 use inbox_runtime::{
-    Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, RetryPolicy,
-    Source, Tx, inbox_handler,
+    Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
+    RetryPolicy, Source, State, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
-use sqlx::mysql::MySqlPoolOptions;
-use sqlx::postgres::PgPoolOptions;
+use sqlx::{MySql, Postgres, Row as _};
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{EnvFilter, filter_fn};
@@ -29,7 +29,7 @@ use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::database::Engine;
-use crate::message::{Act, PLACES, Task};
+use crate::message::{Act, PARCELS, PLACES, Task};
 use crate::tally::{self, Tally};
 
 /// How often the tally is told, when it has changed.
@@ -47,6 +47,8 @@ pub(crate) struct Duty {
     pub(crate) amqp: String,
     /// The queues of [`PLACES`], in their order.
     pub(crate) queues: Vec<String>,
+    /// While this file exists, the partner does not answer.
+    pub(crate) partner_away: PathBuf,
     pub(crate) seed: u64,
     /// Die by SIGKILL at this step of the path, counted over all messages.
     pub(crate) dies_at: Option<u32>,
@@ -78,6 +80,25 @@ impl Process {
         source
     }
 
+    /// An inbox with the sources of the places that it `takes`.
+    fn inbox<Db: InboxDatabase>(
+        &self,
+        pool: &sqlx::Pool<Db>,
+        takes: fn(&str) -> bool,
+    ) -> InboxBuilder<Db> {
+        let mut builder = Inbox::builder(pool.clone());
+        for (index, place) in PLACES.iter().enumerate() {
+            if takes(place.name) {
+                builder = builder.source(place.name, self.source(index));
+            }
+        }
+        builder
+            .grace(GRACE)
+            .poll_interval(Duration::from_millis(200))
+            // A process that stands still for long loses what it took from the database.
+            .lease(Duration::from_secs(3))
+    }
+
     fn records(&self) -> std::sync::MutexGuard<'_, Vec<Record>> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -96,23 +117,20 @@ impl Process {
         }
     }
 
-    /// What both inboxes have in common.
+    /// What the inboxes with quick retries have in common.
     fn configure<Db: InboxDatabase>(
         self: &Arc<Self>,
         builder: InboxBuilder<Db>,
     ) -> InboxBuilder<Db> {
         let process = Arc::clone(self);
         builder
-            .grace(GRACE)
             .retry(
                 RetryPolicy::default()
                     .first_delay(Duration::from_millis(30))
                     .longest_delay(Duration::from_millis(500)),
             )
-            // Longer delays are waited for in the database. Whoever stands still for long loses what he took from there.
+            // Longer delays are waited for in the database.
             .longest_delay_in_memory(Duration::from_millis(300))
-            .poll_interval(Duration::from_millis(200))
-            .lease(Duration::from_secs(3))
             // Those that always fail may be the last ones left.
             .pause_after(u32::MAX)
             .on_step(move |step, id| process.reach(step, id))
@@ -136,6 +154,11 @@ on_each_database! {
         attempt: Option<u32>,
         tx: &mut Tx<Db>,
     ) -> Result<(), HandlerError> {
+        let account = sqlx::query("SELECT * FROM accounts WHERE id = 'acc-1'").fetch_one(&mut *tx).await?;
+        let _: i64 = account.try_get("balance")?;
+        if account.len() > 2 {
+            tally::WIDER_ROWS.fetch_add(1, Ordering::Relaxed);
+        }
         task.act.begin().await;
         let booking: OrderPlaced = task.booking(consumer);
         if task.act == Act::Undo {
@@ -193,12 +216,19 @@ on_each_database! {
         perform("peril", &task, &id, Some(attempt.0), tx).await
     }
 
+    #[inbox_handler(consumer = "shipping")]
+    async fn shipping(task: Task, tx: &mut Tx<Db>, id: MessageId, State(away): State<PathBuf>) -> Result<(), HandlerError> {
+        perform("shipping", &task, &id, None, tx).await?;
+        if away.exists() {
+            tally::PARTNER_MISSED.fetch_add(1, Ordering::Relaxed);
+            return Err("the partner does not answer".into());
+        }
+        Ok(())
+    }
+
     pub(super) async fn run(pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
         let several = async {
-            let mut builder = Inbox::builder(pool.clone());
-            for (index, place) in PLACES.iter().enumerate().filter(|(_, place)| place.name != "transfers") {
-                builder = builder.source(place.name, process.source(index));
-            }
+            let builder = process.inbox(&pool, |name| !["transfers", PARCELS].contains(&name));
             process
                 .configure(builder)
                 .register(billing::handler())
@@ -211,14 +241,12 @@ on_each_database! {
                 .messages_per_transaction(8)
                 .share_at_once()
                 .prefetch(24)
+                .purge(PurgePolicy::default().interval(Duration::from_secs(1)))
                 .build()
                 .await
         };
         let flushed = async {
-            let mut builder = Inbox::builder(pool.clone());
-            for (index, place) in PLACES.iter().enumerate().filter(|(_, place)| place.name == "transfers") {
-                builder = builder.source(place.name, process.source(index));
-            }
+            let builder = process.inbox(&pool, |name| name == "transfers");
             let builder = process.configure(builder).register(clearing::handler());
             if <Db as InboxDatabase>::COMMITS_ASYNCHRONOUSLY {
                 builder.concurrency(2).ack_after_flush().build().await
@@ -226,10 +254,16 @@ on_each_database! {
                 builder.build().await
             }
         };
-        match tokio::try_join!(several, flushed) {
-            Ok((several, flushed)) => {
-                let until = |stop: Stop| async { let _ = stop.await; };
-                tokio::join!(several.run_until(until(stop.clone())), flushed.run_until(until(stop)));
+        let patient = process
+            .inbox(&pool, |name| name == PARCELS)
+            .register(shipping::handler())
+            .state(process.duty.partner_away.clone())
+            .concurrency(1)
+            .build();
+        match tokio::try_join!(several, flushed, patient) {
+            Ok((several, flushed, patient)) => {
+                let until = || stop.clone().map(drop);
+                tokio::join!(several.run_until(until()), flushed.run_until(until()), patient.run_until(until()));
             }
             Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "not built"),
         }
@@ -296,19 +330,19 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
         let process = Arc::clone(&process);
         match process.duty.engine {
             Engine::Postgres => {
-                let options = PgPoolOptions::new()
-                    .max_connections(8)
+                let options = Postgres::seeing_the_clock()
+                    .max_connections(12)
                     .acquire_timeout(Duration::from_secs(5));
                 postgres::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
             }
             Engine::MySql => {
-                let options = MySqlPoolOptions::new()
-                    .max_connections(8)
+                let options = MySql::seeing_the_clock()
+                    .max_connections(12)
                     .acquire_timeout(Duration::from_secs(5));
                 mysql::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
             }
             Engine::Sqlite => {
-                let pool = sqlite_pool(process.duty.database.as_ref(), 4).await;
+                let pool = sqlite_pool(process.duty.database.as_ref(), 6).await;
                 sqlite::run(pool, process, stop).await;
             }
         }

@@ -23,6 +23,8 @@ pub(crate) struct Happened {
     /// Servers that were killed or shut down, and started again.
     pub(crate) restarts: usize,
     pub(crate) server_freezes: usize,
+    /// Connections that the network cut.
+    pub(crate) cuts: usize,
     /// What all processes told.
     pub(crate) tally: Tally,
     /// What no process may do.

@@ -1,8 +1,8 @@
 //! The databases on which this runs.
 
-use inbox_guarantees::TestDatabase;
+use inbox_guarantees::{TestDatabase, clock};
 use serde::{Deserialize, Serialize};
-use sqlx::{MySql, Postgres, Sqlite};
+use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 /// A database by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,22 +41,37 @@ pub(crate) trait SoakDatabase: TestDatabase {
     const SERVER: Option<&'static str>;
     /// Consumer processes at a time.
     const PROCESSES: usize;
+    /// Widens the table that handlers read with `SELECT *`.
+    const ADD_COLUMN: &str = "ALTER TABLE accounts ADD COLUMN note TEXT";
+
+    /// Gives it a clock that can be set, if it has a server.
+    async fn install_clock(_pool: &Pool<Self>) {}
 }
 
 impl SoakDatabase for Postgres {
     const ENGINE: Engine = Engine::Postgres;
     const SERVER: Option<&'static str> = Some("postgres");
     const PROCESSES: usize = 3;
+
+    async fn install_clock(pool: &Pool<Self>) {
+        clock::install(pool).await;
+    }
 }
 
 impl SoakDatabase for MySql {
     const ENGINE: Engine = Engine::MySql;
     const SERVER: Option<&'static str> = Some("mysql");
     const PROCESSES: usize = 3;
+
+    async fn install_clock(pool: &Pool<Self>) {
+        clock::install(pool).await;
+    }
 }
 
 impl SoakDatabase for Sqlite {
     const ENGINE: Engine = Engine::Sqlite;
     const SERVER: Option<&'static str> = None;
     const PROCESSES: usize = 2;
+    // Writers do not queue, so beside busy ones the usual five seconds may not do.
+    const ADD_COLUMN: &str = "PRAGMA busy_timeout = 60000; ALTER TABLE accounts ADD COLUMN note TEXT; PRAGMA busy_timeout = 5000";
 }

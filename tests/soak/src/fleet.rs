@@ -50,7 +50,7 @@ impl Ending {
 #[derive(Clone)]
 pub(crate) struct Fleet {
     program: PathBuf,
-    duty: Duty,
+    pub(crate) duty: Duty,
     counts: Arc<Counts>,
     /// Whether messages may end a process.
     killers: bool,

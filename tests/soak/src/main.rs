@@ -16,6 +16,7 @@ mod servers;
 mod table;
 mod tally;
 mod verdict;
+mod world;
 
 use std::process::ExitCode;
 

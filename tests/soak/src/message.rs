@@ -34,7 +34,7 @@ impl Place {
 }
 
 /// One queue for each way in which messages are handled.
-pub(crate) const PLACES: [Place; 7] = [
+pub(crate) const PLACES: [Place; 8] = [
     // Two consumers of one delivery.
     Place::new("orders", &["billing", "audit"]),
     // Each in a transaction of its own.
@@ -51,7 +51,12 @@ pub(crate) const PLACES: [Place; 7] = [
     Place::new("transfers", &["clearing"]),
     // Some of them end the process. Few attempts, so that not too many processes die of them.
     Place::new("perils", &["peril"]),
+    // Its handler needs a partner, and has the default retry policy.
+    Place::new(PARCELS, &["shipping"]),
 ];
+
+/// The place of the messages that fail for no other reason than that the partner is away.
+pub(crate) const PARCELS: &str = "parcels";
 
 /// The place of the messages that end their process.
 const PERILS: &str = "perils";
@@ -181,6 +186,7 @@ impl Message {
             _ if kills => (Form::Good, Act::Kill),
             // Bystanders.
             _ if place.name == PERILS => (Form::Good, Act::Book),
+            _ if place.name == PARCELS => (Form::Good, Act::Book),
             0..40 => (
                 Form::Good,
                 Act::FailFirst {

@@ -40,12 +40,14 @@ impl Producer {
         }
     }
 
-    /// Publishes until `end`, so many new messages per second in bursts of any size.
+    /// Publishes until `end`, so many new messages per second in bursts of any size. Their numbers begin at
+    /// `first`.
     pub(crate) async fn produce(
         &self,
         mut rng: Rng,
         rate: u32,
         killers: bool,
+        first: usize,
         end: Instant,
     ) -> Vec<Message> {
         let begin = Instant::now();
@@ -63,7 +65,7 @@ impl Producer {
             let mut at_once = Vec::new();
             for _ in 0..burst {
                 let number = messages.len();
-                messages.push(Message::random(&mut rng, number, killers));
+                messages.push(Message::random(&mut rng, first + number, killers));
                 let copies = match rng.u32(..100) {
                     0..70 => 1,
                     70..85 => 2,
@@ -81,7 +83,7 @@ impl Producer {
                     .extract_if(.., |(due, _)| *due <= now)
                     .map(|(_, number)| number),
             );
-            self.counts.now().produced = messages.len();
+            self.counts.now().produced = first + messages.len();
             self.publish(at_once.into_iter().map(|number| &messages[number]))
                 .await;
         }

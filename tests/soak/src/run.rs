@@ -18,13 +18,14 @@ use crate::consume::Duty;
 use crate::counts::{Counts, Happened};
 use crate::database::{Engine, SoakDatabase};
 use crate::fleet::Fleet;
-use crate::message::{ACCOUNTS, Message, PLACES, account, account_name};
+use crate::message::{ACCOUNTS, Expected, Message, PLACES, account, account_name};
 use crate::options::Options;
 use crate::producer::Producer;
 use crate::progress;
 use crate::servers::{Victim, strike};
 use crate::tally::Tally;
 use crate::verdict::{Verdict, judge, outcomes};
+use crate::world::World;
 
 /// Without any new outcome for so long, what is missing will not come.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -34,6 +35,9 @@ const QUIET: Duration = Duration::from_millis(500);
 
 /// One in so many messages is published again after all is done.
 const LONG_AFTER: usize = 8;
+
+/// Messages per second while the world strikes, on top of those that the deaths have left.
+const RATE_IN_THE_WORLD: u32 = 30;
 
 /// What a run came to.
 #[derive(Debug)]
@@ -75,7 +79,11 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
         server: lend(name),
         peace: Duration::from_millis(500)..Duration::from_secs(4),
     }));
-    let messages = run.under_fire(options, victims).await;
+    let partner_away = &run.fleet.duty.partner_away;
+    std::fs::write(partner_away, "").expect("the partner cannot go away");
+    let mut messages = run.under_fire(options, victims).await;
+    run.in_the_world(options, &mut messages).await;
+    std::fs::remove_file(partner_away).expect("the partner cannot come back");
     let mut left = run.work_off(&messages).await;
     let mut verdict = judge(&run.sandbox, &messages).await;
     if left.is_empty() && verdict.is_good() {
@@ -110,6 +118,7 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
 impl<Db: SoakDatabase> Run<Db> {
     async fn prepare(options: &Options, amqp: &str, counts: &Arc<Counts>) -> Self {
         let sandbox = Db::fresh(4).await;
+        Db::install_clock(&sandbox.pool).await;
         for consumer in PLACES.iter().flat_map(|place| place.consumers) {
             let rows: Vec<String> = (0..ACCOUNTS)
                 .map(|number| format!("('{}', 0)", account(consumer, &account_name(number))))
@@ -132,6 +141,7 @@ impl<Db: SoakDatabase> Run<Db> {
             database: sandbox.url.clone(),
             amqp: amqp.to_owned(),
             queues: names.clone(),
+            partner_away: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("partner-away"),
             seed: 0,
             dies_at: None,
             log_file: std::env::temp_dir()
@@ -157,6 +167,7 @@ impl<Db: SoakDatabase> Run<Db> {
             rng.fork(),
             options.rate,
             options.killers,
+            0,
             Instant::now() + time,
         );
         let servers = victims
@@ -174,13 +185,45 @@ impl<Db: SoakDatabase> Run<Db> {
         messages
     }
 
+    /// Produces more while the [`World`] strikes. Nobody kills a process now, for a new one would hide what an old one
+    /// remembers wrongly.
+    async fn in_the_world(&self, options: &Options, messages: &mut Vec<Message>) {
+        let mut fleet = self.fleet.clone();
+        let world = World::around(&mut fleet.duty, &self.sandbox, &self.counts).await;
+        let (over, end) = watch::channel(false);
+        let processes = join_all((0..Db::PROCESSES).map(|_| fleet.clone().live(end.clone())));
+        let producing = async {
+            let mut rng = Rng::with_seed(!options.seed);
+            while !*end.borrow() {
+                let until = Instant::now() + Duration::from_secs(1);
+                let more = self.producer.produce(
+                    rng.fork(),
+                    RATE_IN_THE_WORLD,
+                    false,
+                    messages.len(),
+                    until,
+                );
+                messages.extend(more.await);
+            }
+        };
+        let striking = async {
+            world.strike().await;
+            over.send_replace(true);
+        };
+        tokio::join!(processes, producing, striking);
+    }
+
     /// Lets processes live until nothing is left to do, and stops them: what they did not do in time.
     async fn work_off(&mut self, messages: &[Message]) -> Vec<String> {
         for queue in std::mem::take(&mut self.queues) {
             // Its connection was that to a server that is gone.
             self.queues.push(queue.after_restart().await);
         }
-        let expected = messages.iter().flat_map(Message::expected).count();
+        let expected = messages
+            .iter()
+            .flat_map(Message::expected)
+            .filter(|(_, expected)| *expected != Expected::Dead("invalid_id"))
+            .count();
         let mut patience = Patience::new(2 * LIMIT);
         loop {
             let (over, end) = watch::channel(false);

@@ -34,6 +34,16 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count("servers frozen for a while", &|of| {
         number(of.happened.server_freezes)
     });
+    count("connections cut", &|of| number(of.happened.cuts));
+    count("rows read after ALTER TABLE", &|of| {
+        of.happened.tally.wider_rows
+    });
+    count("warnings of a wrong clock", &|of| {
+        of.happened.tally.clock_warnings
+    });
+    count("calls while the partner was away", &|of| {
+        of.happened.tally.partner_missed
+    });
     count("redeliveries seen", &|of| of.happened.tally.redelivered);
     count("duplicates seen", &|of| of.happened.tally.duplicates);
     count("retries seen", &|of| of.happened.tally.retries);

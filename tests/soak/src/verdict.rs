@@ -153,9 +153,10 @@ fn named((consumer, name): &Key) -> String {
     }
 }
 
-/// The outcomes so far.
+/// The outcomes so far, but for those of messages without an id, which have one for each delivery.
 pub(crate) async fn outcomes<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> usize {
-    let sql = "SELECT (SELECT count(*) FROM ledger) + (SELECT count(*) FROM inbox_dead_letters)";
+    let sql = "SELECT (SELECT count(*) FROM ledger) \
+               + (SELECT count(*) FROM inbox_dead_letters WHERE reason <> 'invalid_id')";
     usize::try_from(Db::number(&sandbox.pool, sql).await).unwrap_or_default()
 }
 

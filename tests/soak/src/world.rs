@@ -1,0 +1,115 @@
+//! What the world does to processes that stay alive. Each fault lasts until it is seen to have struck.
+
+use std::future::ready;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use inbox_guarantees::clock::{self, JUMP};
+use inbox_guarantees::proxy::FaultProxy;
+use inbox_guarantees::{Sandbox, eventually};
+
+use crate::consume::Duty;
+use crate::counts::Counts;
+use crate::database::SoakDatabase;
+use crate::tally::Tally;
+
+/// How often the network fails, and how long it works in between: less than a slow handler takes.
+const FLAPS: u32 = 8;
+const BETWEEN_FLAPS: Duration = Duration::from_millis(250);
+
+pub(crate) struct World<'a, Db: SoakDatabase> {
+    sandbox: &'a Sandbox<Db>,
+    counts: &'a Counts,
+    /// One for each server.
+    proxies: Vec<FaultProxy>,
+}
+
+impl<'a, Db: SoakDatabase> World<'a, Db> {
+    /// Leads the connections of `duty` through a network that can fail.
+    pub(crate) async fn around(
+        duty: &mut Duty,
+        sandbox: &'a Sandbox<Db>,
+        counts: &'a Counts,
+    ) -> Self {
+        let mut proxies = vec![divert(&mut duty.amqp).await];
+        if Db::SERVER.is_some() {
+            proxies.push(divert(&mut duty.database).await);
+        }
+        Self {
+            sandbox,
+            counts,
+            proxies,
+        }
+    }
+
+    /// Messages must keep coming meanwhile.
+    pub(crate) async fn strike(&self) {
+        // So that connections have prepared the statement that goes stale.
+        let before = self.counts.now().tally.processed;
+        self.until("the processes work", |told| told.processed >= before + 20)
+            .await;
+        tokio::join!(self.change_the_schema(), self.let_the_clock_jump());
+        self.until("a handler misses its partner", |told| {
+            told.partner_missed > 0
+        })
+        .await;
+        self.flap().await;
+    }
+
+    async fn change_the_schema(&self) {
+        Db::run(&self.sandbox.pool, Db::ADD_COLUMN).await;
+        self.until("a handler reads the new column", |told| told.wider_rows > 0)
+            .await;
+    }
+
+    async fn let_the_clock_jump(&self) {
+        // SQLite's clock is the machine's.
+        if Db::SERVER.is_none() {
+            return;
+        }
+        let pool = &self.sandbox.pool;
+        clock::set(pool, JUMP).await;
+        self.until("a process warns of the clock", |told| {
+            told.clock_warnings > 0
+        })
+        .await;
+        let expired = format!(
+            "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) \
+             VALUES ('expired', 'nobody', {})",
+            Db::in_seconds(-JUMP)
+        );
+        Db::run(pool, &expired).await;
+        eventually("the purge runs while the clock is ahead", || async {
+            self.sandbox.claims("expired").await == 0
+        })
+        .await;
+        clock::set(pool, 0).await;
+    }
+
+    async fn flap(&self) {
+        eventually("each server has a connection to cut", || {
+            ready(self.proxies.iter().all(|proxy| proxy.connections() > 0))
+        })
+        .await;
+        for _ in 0..FLAPS {
+            for proxy in &self.proxies {
+                self.counts.now().cuts += proxy.connections();
+                proxy.cut();
+            }
+            tokio::time::sleep(BETWEEN_FLAPS).await;
+        }
+    }
+
+    async fn until(&self, what: &str, is_told: impl Fn(Tally) -> bool) {
+        eventually(what, || ready(is_told(self.counts.now().tally))).await;
+    }
+}
+
+/// Puts a proxy in the place of the server in `url`.
+async fn divert(url: &mut String) -> FaultProxy {
+    let server = url.split(['@', '/']).find_map(|part| part.parse().ok());
+    let server: SocketAddr = server.expect("a URL without an address");
+    let proxy = FaultProxy::to(server).await;
+    *url = url.replace(&server.to_string(), &proxy.address().to_string());
+    proxy
+}
