@@ -553,7 +553,8 @@ mod on_postgres {
         assert_eq!(sandbox.dead_letters().await, ["handler_committed"; 3]);
     }
 
-    /// The connection is closed at once, the transaction goes on until the server notices.
+    /// The connection is closed at once, the transaction goes on until the server notices. Not for PostgreSQL 13, where
+    /// we end it before its COMMIT.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_handler_commits_after_its_time_is_reported_and_nobody_is_lost() {
         // The server looks after its client every 500 ms: not between the end of the time and the COMMIT.
