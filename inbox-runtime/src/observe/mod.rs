@@ -13,7 +13,6 @@ pub(crate) use counts::{Counters, Event};
 pub(crate) use health::Watched;
 pub use health::{Condition, Health};
 pub use monitor::Monitor;
-pub(crate) use refusals::Every;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;

@@ -64,7 +64,7 @@ pub(crate) struct Every {
 }
 
 impl Every {
-    pub(crate) const fn new(interval: Duration) -> Self {
+    const fn new(interval: Duration) -> Self {
         Self {
             interval,
             last: Mutex::new(None),

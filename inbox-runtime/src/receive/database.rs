@@ -196,7 +196,7 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
     /// Makes due what waits for a handler that works again, a part with each poll.
     async fn wake(&mut self, conn: &mut Db::Connection) -> Result<(), sqlx::Error> {
         for handler in &self.any_source.handlers {
-            if let Some(since) = handler.recovery.take() {
+            if let Some(since) = handler.recovery.take(Instant::now()) {
                 let latest = self
                     .recovered
                     .entry(handler.consumer.to_string())
