@@ -243,7 +243,9 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
                 ..self.any_source.with(self.any_source.capabilities.clone())
             }),
         };
-        let token = self.leases.add(message.lease);
+        let Some(token) = self.leases.add(message.lease) else {
+            return;
+        };
         let delivery = Delivery::new(envelope, token).redelivered(message.is_taken_over);
         let settle = Arc::clone(&self.leases);
         routing::enqueue(&self.cx, &route, delivery, settle, slot, Some(stored));

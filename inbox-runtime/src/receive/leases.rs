@@ -21,7 +21,7 @@ pub(super) struct Leases<Db: InboxDatabase> {
 
 #[derive(Default)]
 struct State {
-    issued: u64,
+    /// By their rows.
     open: HashMap<u64, Lease>,
     /// Verdicts that could not be written. Without another try their rows would wait for the lease to run out.
     unwritten: Vec<(Lease, Verdict)>,
@@ -36,11 +36,11 @@ impl<Db: InboxDatabase> Leases<Db> {
         }
     }
 
-    pub(super) fn add(&self, lease: Lease) -> SettleToken {
-        let state = &mut *self.lock();
-        state.issued += 1;
-        state.open.insert(state.issued, lease);
-        SettleToken::new(state.issued)
+    /// `None`: the row's last lease ran out while its job was still here. That job has the new one now.
+    pub(super) fn add(&self, lease: Lease) -> Option<SettleToken> {
+        let row = lease.row.cast_unsigned();
+        let is_new = self.lock().open.insert(row, lease).is_none();
+        is_new.then(|| SettleToken::new(row))
     }
 
     /// Writes the verdicts that could not be written before. Writing one twice does nothing: its lease is over.
