@@ -245,6 +245,8 @@ pub struct LeasedMessage {
     pub payload: Bytes,
     /// Whether an earlier lease ran out, so that an attempt may have begun before.
     pub is_taken_over: bool,
+    /// For how long it has been in the database.
+    pub waited: Duration,
 }
 
 impl fmt::Debug for LeasedMessage {
@@ -269,13 +271,11 @@ pub(super) struct Leasing<'a> {
     pub(super) due: String,
     /// The assignments that lease a row.
     pub(super) set_leased: String,
+    /// The columns that [`Leasing::read`] expects.
+    pub(super) columns: String,
 }
 
 impl<'a> Leasing<'a> {
-    /// The columns that [`Leasing::read`] expects.
-    pub(super) const COLUMNS: &'static str =
-        "id, claim_token, consumer_name, message_id, source, headers, payload";
-
     pub(super) fn new<Db: Dialect>(messages: &str, terms: &'a LeaseTerms<'a>) -> Self {
         let now = Db::CURRENT_TIME;
         let of_consumers = of_consumers(5, terms.consumers);
@@ -290,6 +290,11 @@ impl<'a> Leasing<'a> {
                 "SELECT id FROM {messages} WHERE status = 'pending' AND {} \
                  AND {of_consumers} ORDER BY next_attempt_at LIMIT $2",
                 Db::has_come("next_attempt_at", now),
+            ),
+            columns: format!(
+                "id, claim_token, consumer_name, message_id, source, headers, payload, ({}) - ({})",
+                Db::epoch_microseconds(now),
+                Db::epoch_microseconds("stored_at"),
             ),
             set_leased: format!(
                 "status = 'processing', claimed_at = {now}, claimed_by = $4, claim_token = $1"
@@ -332,6 +337,7 @@ impl<'a> Leasing<'a> {
             envelope: Envelope::from_document(&row.text(5)?, payload.clone()),
             payload,
             is_taken_over,
+            waited: Duration::from_micros(row.integer(7)?),
         })
     }
 }

@@ -64,12 +64,15 @@ impl<Db: InboxDatabase> Job<Db> {
                 .ok()
                 .and_then(|handler| route.ordering_key(&envelope, handler)),
             group_limit: receipt.is_redelivered.then_some(1),
+            failing_since: receipt
+                .stored
+                .as_ref()
+                .and_then(|stored| receipt.at.checked_sub(stored.waited)),
             envelope,
             route,
             receipt,
             handler,
             status: Status::Open,
-            failing_since: None,
             conflicts: 0,
             lost_connections: 0,
             uncounted_tries: 0,

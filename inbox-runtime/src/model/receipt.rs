@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use inbox_core::{MessageId, Settle, SettleToken, Verdict};
 use tokio::sync::OwnedSemaphorePermit;
@@ -51,6 +51,8 @@ pub(crate) struct Stored {
     pub(crate) consumer: Option<String>,
     /// The id under which that consumer claims it, whatever the configuration says by now.
     pub(crate) id: Option<MessageId>,
+    /// Since it was first parked, or replayed.
+    pub(crate) waited: Duration,
     /// Why the row is no message any more.
     pub(crate) unreadable: Option<String>,
 }

@@ -234,6 +234,7 @@ impl<Db: InboxDatabase> DatabaseReceiver<Db> {
                 .as_ref()
                 .and(MessageId::new(&message.message_id).ok()),
             consumer,
+            waited: message.waited,
             unreadable,
         };
         let route = match self.routes.get(&message.source) {

@@ -29,7 +29,7 @@ impl MessageStore for MySql {
             }
             let select = Query::<Self>::new(format!(
                 "SELECT {} FROM {messages} WHERE status = 'processing' AND claim_token = $1 ORDER BY id",
-                Leasing::COLUMNS
+                leasing.columns
             ));
             for row in select.text(&*token).all(conn).await? {
                 leased.push(Leasing::read(&row, is_taken_over)?);

@@ -24,12 +24,12 @@ impl MessageStore for Postgres {
             expired = leasing.expired,
             due = leasing.due,
             set_leased = leasing.set_leased,
-            columns = Leasing::COLUMNS,
+            columns = leasing.columns,
         );
         let token = Leasing::new_token();
         let rows = autocommit::<Self>(conn, statements, leasing.query(update, &token, 0)).await?;
         rows.iter()
-            .map(|row| Leasing::read(row, row.flag(7)?))
+            .map(|row| Leasing::read(row, row.flag(8)?))
             .collect()
     }
 

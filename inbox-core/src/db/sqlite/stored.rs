@@ -23,8 +23,7 @@ impl MessageStore for Sqlite {
             }
             let update = format!(
                 "UPDATE {messages} SET {} WHERE id IN ({ids}) RETURNING {}",
-                leasing.set_leased,
-                Leasing::COLUMNS
+                leasing.set_leased, leasing.columns
             );
             let update = leasing.query::<Self>(update, &token, leased.len());
             for row in update.all(conn).await? {

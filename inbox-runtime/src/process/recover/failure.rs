@@ -13,6 +13,9 @@ use crate::wait::backoff;
 /// How long a message waits when an argument of its handler cannot be provided.
 const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
 
+/// Short enough for the health to keep showing the fault.
+const LONGEST_UNCOUNTED_DELAY: Duration = Duration::from_secs(50);
+
 /// A fault that a message meets so often is more than a connection's memory of an old schema.
 const LASTING: u32 = 4;
 
@@ -71,23 +74,21 @@ async fn judge<Db: InboxDatabase>(
         return Err(Retry::LostConnection);
     }
     let tries = uncounted_tries(job);
+    let backoff = uncounted_delay(job, tries);
     let delay = match (failure.cause, failure.kind) {
         (Some(ErrorClass::Transient), _) if job.conflicts + 1 < handler.retry.transient_runs => {
             return Err(Retry::Conflict);
         }
         (Some(ErrorClass::Transient), _) => {
             tracing::warn!(failure = text, "the handler keeps meeting conflicts");
-            handler
-                .retry
-                .after_failure(1)
-                .max(backoff::temporary(tries))
+            handler.retry.after_failure(1).max(backoff)
         }
         (Some(ErrorClass::Outage), _) => {
             tracing::warn!(
                 failure = text,
                 "the database was not available to the handler"
             );
-            backoff::temporary(tries)
+            backoff
         }
         (Some(ErrorClass::Schema), _) if tries < LASTING => {
             tracing::warn!(
@@ -95,13 +96,16 @@ async fn judge<Db: InboxDatabase>(
                 "the schema may have changed; trying another connection"
             );
             // Not parked: if this lasts, the pause leaves the messages with their broker.
-            return Err(Retry::Infrastructure(Some(backoff::temporary(tries))));
+            return Err(Retry::Infrastructure(Some(backoff)));
         }
         (Some(ErrorClass::Schema), _) => {
             pause::unless_paused(job, &failure.text)?;
-            job.note_refusal();
+            // One message is one refusal, however often it comes back.
+            if job.receipt.stored.is_none() {
+                job.note_refusal();
+            }
             monitor.report_fault("the schema or the privileges do not fit the handler", text);
-            backoff::temporary(tries)
+            backoff
         }
         (_, FailureKind::Infrastructure) => {
             tracing::warn!(
@@ -135,6 +139,13 @@ async fn judge<Db: InboxDatabase>(
         Retry::Infrastructure(Some(delay)),
     )
     .await
+}
+
+/// A message from the database waits the longer, the longer it has been there.
+fn uncounted_delay<Db: InboxDatabase>(job: &Job<Db>, tries: u32) -> Duration {
+    let waited = job.receipt.stored.as_ref().map(|stored| stored.waited);
+    let by_age = (waited.unwrap_or_default() / 4).min(LONGEST_UNCOUNTED_DELAY);
+    backoff::temporary(tries).max(by_age)
 }
 
 /// About which try this is. They are written nowhere, so a message from the database is taken to have had several.

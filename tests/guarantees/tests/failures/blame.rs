@@ -98,6 +98,23 @@ async fn errors_are_sorted_by_whose_fault_they_are_on_sqlite() {
 }
 
 on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_fault_that_lasts_for_one_message_is_shown_and_tried_ever_less_often() {
+        let sandbox = Db::fresh(4).await;
+        Db::run(&sandbox.pool, &format!(
+            r#"INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, stored_at)
+               VALUES ('billing', 'm-1', 'orders', '{}', '{{"account":"acc-1","amount":1}}', {})"#,
+            order("m-1").to_document(), Db::in_seconds(-3600),
+        )).await;
+        let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.pause_after(1)).await;
+        let late = format!("SELECT count(*) FROM inbox_messages WHERE next_attempt_at > {}", Db::in_seconds(15));
+        eventually("a long delay", || async { Db::number(&sandbox.pool, &late).await == 1 }).await;
+        let health = stage.monitor.health();
+        assert!(health.fault.is_some() && health.paused_consumers.is_empty(), "{health:?}");
+        stage.stop().await;
+    }
+
     /// With one attempt, whatever is counted is a dead letter.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
     pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
