@@ -12,6 +12,8 @@ pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
     /// Wakes the worker that began to wait last, so that the others stay idle and can release their connections.
     news: Notify,
+    /// Wakes those that wait for more of their lane, when it has no room for the worker that `news` wakes.
+    more: Notify,
 }
 
 struct State<T> {
@@ -38,11 +40,18 @@ impl<T: Ordered> Queue<T> {
                 turn: 0,
             }),
             news: Notify::new(),
+            more: Notify::new(),
         })
     }
 
     pub(crate) fn push(&self, item: T) {
-        self.lock().put(item, End::Back);
+        let (mut state, lane) = (self.lock(), item.lane());
+        state.put(item, End::Back);
+        let has_room = state.has_room(lane);
+        drop(state);
+        if !has_room {
+            self.more.notify_waiters();
+        }
         self.news.notify_last();
     }
 
@@ -104,12 +113,16 @@ impl<T: Ordered> Queue<T> {
     /// Waits for one more item of the worker's lane; `None` as soon as another lane needs a worker.
     pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         loop {
+            let more = self.more.notified();
             let is_needed = self.lock().needs_worker();
             let taken = self.try_take_more(worker);
             if taken.is_some() || is_needed {
                 return taken;
             }
-            self.news.notified().await;
+            tokio::select! {
+                () = self.news.notified() => {}
+                () = more => {}
+            }
         }
     }
 
@@ -167,7 +180,11 @@ impl<T: Ordered> State<T> {
 
     fn with_room(&self) -> impl Iterator<Item = usize> {
         let in_turn = (self.turn..self.lanes.len()).chain(0..self.turn);
-        in_turn.filter(|lane| self.busy[*lane] < self.limits[*lane])
+        in_turn.filter(|lane| self.has_room(*lane))
+    }
+
+    fn has_room(&self, lane: usize) -> bool {
+        self.busy[lane] < self.limits[lane]
     }
 }
 
@@ -217,6 +234,8 @@ impl<T: Ordered> Drop for Ownership<T> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     /// The letter is the ordering key; capitals have a lane of their own.
@@ -239,6 +258,17 @@ mod tests {
         let taken =
             [0, 1, 1, 1, 2, 0].map(|worker| queue.try_take(worker).map_or("", |item| *item));
         assert_eq!(taken, ["a", "A", "B", "b", "", "c"]);
+    }
+
+    #[test]
+    fn a_worker_that_waits_for_more_of_a_full_lane_is_woken() {
+        let queue = Queue::new(2, [1]);
+        queue.push("a");
+        let _first = queue.try_take(0);
+        let (mut more, mut idle) = (Box::pin(queue.take_more(0)), Box::pin(queue.take(1)));
+        assert!(more.as_mut().now_or_never().is_none() && idle.as_mut().now_or_never().is_none());
+        queue.push("b");
+        assert_eq!(more.now_or_never().flatten().as_deref(), Some(&"b"));
     }
 
     #[test]
