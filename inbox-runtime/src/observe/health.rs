@@ -21,7 +21,8 @@ pub struct Health {
     pub paused_sources: Vec<String>,
     /// Consumers with a handler that refuses every message ([`pause_after`](crate::InboxBuilder::pause_after)).
     pub paused_consumers: Vec<String>,
-    /// Consumers with a handler whose last ten tries all failed, as when a partner is away.
+    /// Consumers with a handler whose last ten tries all failed, as when a partner is away. Like a pause, it is shown
+    /// until this instance has a success of its own.
     pub failing_consumers: Vec<String>,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
     /// privilege, a dead letter that cannot be stored.

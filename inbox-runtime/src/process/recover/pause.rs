@@ -16,8 +16,9 @@ pub(super) fn unless_paused<Db: InboxDatabase>(
     job: &Job<Db>,
     refusal: &FailureText,
 ) -> Result<(), Retry> {
-    // Better a dead letter than dropped by a broker that has delivered it too often.
-    if !is_paused(job, refusal) || !job.has_deliveries_left() {
+    // What cannot be held for ever is handed back. Better a dead letter than dropped for too many deliveries.
+    let can_wait = job.route.capabilities.settle_window.is_none() || job.has_deliveries_left();
+    if !is_paused(job, refusal) || !can_wait {
         return Ok(());
     }
     Err(match job.receipt.stored {
