@@ -10,7 +10,7 @@ use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
     EventLog, OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, Postgres, Row as _, Sqlite};
 
@@ -138,7 +138,6 @@ on_each_database! {
         let stage = Stage::start(&pool, Script::default(), charge::handler(), |builder| builder).await;
         stage.deliver("m-0").await;
         for id in ["returns", "unwraps", "hides", "rejects"] {
-            // On MySQL the driver's memory is wrong only when the columns move.
             Db::run(&sandbox.pool, &format!("ALTER TABLE accounts ADD COLUMN note_{id} TEXT /*! FIRST */")).await;
             stage.deliver(id).await;
             assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
@@ -179,22 +178,34 @@ async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     stage.stop().await;
 }
 
+#[inbox_handler(consumer = "billing", max_attempts = 3)]
+async fn charge_thrice(
+    order: OrderPlaced,
+    tx: &mut Tx<MySql>,
+    id: MessageId,
+    script: State<Script>,
+) -> Result<(), HandlerError> {
+    mysql::charge(order, tx, id, script).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_was_counted_without_an_answer_is_no_crash_on_mysql() {
     let sandbox = MySql::fresh(2).await;
     let (proxy, options) = MySql::proxy_to(&sandbox).await;
     let pool = PoolOptions::new().connect_lazy_with(options);
-    let stage = Stage::start(
-        &pool,
-        Script::default(),
-        mysql::charge::handler(),
-        |builder| builder.without_purge(),
-    )
+    let fails = vec![Step::Fail("not yet")];
+    let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
+    let retry = RetryPolicy::default().longest_delay(Duration::from_secs(1));
+    let stage = Stage::start(&pool, script, charge_thrice::handler(), |builder| {
+        builder.retry(retry)
+    })
     .await;
-    // The first loses the message's own commit, so that it is delivered again.
-    proxy.at_commits(&[AtCommit::CutBefore, AtCommit::CutAfter]);
-    stage.deliver("m-1").await;
-    assert_eq!(proxy.struck(), 2);
+    stage.publish("m-1");
+    // The next commit counts the start of its redelivery.
+    stage.broker.until_settled(1).await;
+    proxy.at_commits(&[AtCommit::CutAfter]);
+    all_acked(&stage.broker).await;
+    assert_eq!(proxy.struck(), 1);
     assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
     sandbox.assert_stored_once("m-1").await;
     stage.stop().await;
