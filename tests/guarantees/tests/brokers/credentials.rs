@@ -37,10 +37,13 @@ async fn survives_a_rotation(
     rotate: impl Future<Output = Endpoint>,
 ) {
     let publish = async |id| {
-        eventually("it is published", || async {
+        let publishing = eventually("it is published", || async {
             publisher.publish(destination, &order(id)).await.is_ok()
-        })
-        .await;
+        });
+        // A try that fails can take half a minute, of which `eventually` counts little.
+        tokio::time::timeout(Duration::from_secs(120), publishing)
+            .await
+            .expect("not published");
     };
     let sandbox = Sqlite::fresh(3).await;
     publish("before").await;
