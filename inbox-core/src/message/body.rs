@@ -15,7 +15,7 @@ impl Envelope {
     ///
     /// # Errors
     ///
-    /// [`UnreadablePayload`] for another content encoding, more than 16 MiB after inflating, a malformed event, a
+    /// [`UnreadablePayload`] for another known compression, more than 16 MiB after inflating, a malformed event, a
     /// batch of events, or an event format other than JSON.
     pub fn body(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         self.unwrapped(|text| text)
@@ -40,20 +40,25 @@ impl Envelope {
         }
     }
 
-    /// The value at a JSON pointer into the body.
+    /// The value at a JSON pointer into the body, which in a structured event is also called `/data`.
     pub(super) fn find(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
         let body = self.json()?;
         if body.is_empty() {
             return Ok(None);
         }
-        match (
-            pointer::find(&body, pointer)?,
-            pointer.strip_prefix("/data"),
-        ) {
-            // The pointer was written for the event as it travels.
-            (None, Some(rest)) if self.is_structured_cloud_event() => pointer::find(&body, rest),
-            (found, _) => Ok(found),
+        match within_data(pointer) {
+            Some(rest) if self.is_structured_cloud_event() => pointer::find(&body, rest),
+            _ => pointer::find(&body, pointer),
         }
+    }
+
+    /// Whether a pointer could as well mean an attribute of the structured event.
+    pub(super) fn has_attribute_at(&self, pointer: &str) -> bool {
+        self.is_structured_cloud_event()
+            && within_data(pointer).is_none()
+            && encoding::plain(self)
+                .and_then(|event| pointer::find(&event, pointer))
+                .is_ok_and(|found| found.is_some())
     }
 
     /// The body for a reader of JSON, to which the text of an event is a string.
@@ -74,4 +79,9 @@ impl Envelope {
             Data::Text(text) => write_text(text).into_bytes(),
         }))
     }
+}
+
+fn within_data(pointer: &str) -> Option<&str> {
+    let rest = pointer.strip_prefix("/data")?;
+    (rest.is_empty() || rest.starts_with('/')).then_some(rest)
 }

@@ -24,21 +24,23 @@ pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayl
     let lists = envelope.headers.get_all(CONTENT_ENCODING);
     // Spring AMQP writes `gzip:UTF-8`.
     let encodings = lists.flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
-    let encodings: Vec<_> = encodings
-        .map(<[u8]>::trim_ascii)
-        .filter(|name| !changes_nothing(name))
-        .collect();
+    let encodings: Vec<_> = encodings.map(<[u8]>::trim_ascii).collect();
     let mut room = MAX_INFLATED_MIB << 20;
     for encoding in encodings.into_iter().rev() {
         let encoding = String::from_utf8_lossy(encoding).to_ascii_lowercase();
         let inflated = match encoding.as_str() {
             "gzip" | "x-gzip" => inflate(MultiGzDecoder::new(&*bytes), &mut room),
             "deflate" => inflate(ZlibDecoder::new(&*bytes), &mut room),
-            _ => Err("only `gzip` and `deflate` can be read".to_owned()),
+            "br" | "brotli" | "bzip2" | "compress" | "x-compress" | "lz4" | "lzma" | "snappy"
+            | "xz" | "zip" | "zlib" | "zstd" | "aes128gcm" | "base64" | "quoted-printable" => {
+                Err("only `gzip` and `deflate` can be read".to_owned())
+            }
+            // AMQP producers put all sorts of words here, mostly character sets.
+            _ => continue,
         };
         match inflated {
             Ok(inflated) => bytes = Cow::Owned(inflated),
-            // AMQP producers put all sorts of words here, and bridges inflate and leave the header.
+            // Bridges inflate and leave the header.
             Err(_) if json::read::<IgnoredAny>(&bytes).is_ok() => break,
             Err(why) => {
                 let encoding = encoding.escape_debug().to_string();
@@ -49,21 +51,6 @@ pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayl
         }
     }
     Ok(bytes)
-}
-
-/// Spring AMQP and Celery name the character set here.
-fn changes_nothing(encoding: &[u8]) -> bool {
-    [
-        "",
-        "identity",
-        "binary",
-        "utf-8",
-        "utf8",
-        "us-ascii",
-        "iso-8859-1",
-    ]
-    .iter()
-    .any(|name| encoding.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 fn inflate(decoder: impl Read, room: &mut usize) -> Result<Vec<u8>, String> {

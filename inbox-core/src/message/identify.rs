@@ -81,6 +81,13 @@ impl Envelope {
                     self.header_text(name)?.ok_or_else(|| place.missing())?,
                 )
             }
+            // Taking an entity's id for its event's would merge all events about it.
+            IdFrom::Payload(pointer) if self.has_attribute_at(pointer) => {
+                return Err(Place::Payload(pointer).unreadable(format_args!(
+                    "it may mean the CloudEvent's attribute or a member of its data; write `payload:/data{pointer}` \
+                     for the member, or leave `id` off for the event's own id"
+                )));
+            }
             IdFrom::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
         };
         match scope {

@@ -191,8 +191,13 @@ fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
         event(r#""datacontentencoding":"base64","data":"eyJpZCI6N30=""#),
     ] {
         assert_eq!(envelope.decode(), Ok(json!({"id": 7})), "{envelope:?}");
+        let pointer = if envelope.is_structured_cloud_event() {
+            "/data/id"
+        } else {
+            "/id"
+        };
         assert_eq!(
-            id(&envelope, IdFrom::Payload("/id"), None).as_deref(),
+            id(&envelope, IdFrom::Payload(pointer), None).as_deref(),
             Ok("7")
         );
         let key = |pointer| envelope.ordering_key(OrderBy::Payload(pointer));
@@ -201,6 +206,38 @@ fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
             key("/data/id").as_deref(),
             envelope.is_structured_cloud_event().then_some("7")
         );
+    }
+}
+
+#[test]
+fn a_pointer_to_the_id_of_a_structured_event_has_one_meaning_or_is_refused() {
+    let envelope = event(r#""subject":"s","data":{"id":1,"data":{"id":2},"database":3}"#);
+    let at = |pointer| id(&envelope, IdFrom::Payload(pointer), None);
+    for (pointer, expected) in [
+        ("/data/id", "1"),
+        ("/data/data/id", "2"),
+        ("/database", "3"),
+    ] {
+        assert_eq!(at(pointer).as_deref(), Ok(expected));
+    }
+    for pointer in ["/id", "/subject"] {
+        let problem = at(pointer).unwrap_err();
+        assert!(
+            problem.contains(&format!("`payload:/data{pointer}`")),
+            "{problem}"
+        );
+    }
+}
+
+#[test]
+fn a_content_encoding_that_is_no_compression_changes_nothing() {
+    let text = b"caf\xe9".as_slice();
+    for envelope in [
+        encoded("ascii", text),
+        encoded("8bit", text),
+        encoded("gzip:windows-1252", gzip(text)),
+    ] {
+        assert_eq!(envelope.body().unwrap(), text);
     }
 }
 

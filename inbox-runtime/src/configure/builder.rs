@@ -298,8 +298,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// and an error is logged.
     ///
     /// Leave it off where honest retries differ in their bytes: producers that serialise a message anew for each send,
-    /// webhooks with a counter of pending deliveries, SNS envelopes. Payloads are compared by the hash that the claim
-    /// stored; a claim without one, or with one of another algorithm, is compared with nothing.
+    /// webhooks with a counter of pending deliveries, SNS envelopes, gzip with the time in its header (payloads are
+    /// not inflated for this). Payloads are compared by the hash that the claim stored; a claim without one, or with one
+    /// of another algorithm, is compared with nothing.
     ///
     /// Such an entry is replayed only by
     /// [`replay_anyway`](crate::dead_letters::DeadLetters::replay_anyway).

@@ -36,6 +36,13 @@ pub(super) fn envelope(delivery: Delivery) -> Envelope {
     }
     for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
         match header(value) {
+            // Bridges repeat the property, which does not mean a second layer.
+            Some(value)
+                if name.as_str().eq_ignore_ascii_case(CONTENT_ENCODING)
+                    && envelope
+                        .headers
+                        .get_all(CONTENT_ENCODING)
+                        .any(|said| said.eq_ignore_ascii_case(&value)) => {}
             Some(value) => envelope.headers.push(name.as_str(), value),
             None => envelope.headers.push_null(name.as_str()),
         }
@@ -262,6 +269,10 @@ mod tests {
         };
         let mut headers = FieldTable::default();
         headers.insert("null".into(), AMQPValue::Void);
+        headers.insert(
+            "Content-Encoding".into(),
+            AMQPValue::LongString("gzip".into()),
+        );
         let first = received(
             BasicProperties::default()
                 .with_content_encoding("gzip".into())
