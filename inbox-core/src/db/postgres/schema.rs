@@ -20,13 +20,19 @@ const TABLE: &str = "
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE nspname = $1 AND relname = $2 AND relkind IN ('r', 'p', 'v', 'm', 'f')";
 
+/// Row-level security hides nothing if one of the user's policies allows everything and none restricts. Role 0 is PUBLIC.
 const FLAWS: &str = "
     SELECT format('is unlogged: a crash of the server empties it; run `ALTER TABLE %s SET LOGGED`', oid::regclass)
         FROM pg_class WHERE oid = $1::oid AND relpersistence = 'u'
     UNION ALL SELECT format('has a rule %I: it rewrites the statements of the inbox; drop it', rulename)
         FROM pg_rewrite WHERE ev_class = $1::oid AND ev_enabled <> 'D'
-    UNION ALL SELECT 'has row-level security: it could hide rows from the inbox; disable it on this table'
-        WHERE row_security_active($1::oid)";
+    UNION ALL SELECT 'has row-level security: it could hide rows from the inbox; disable it on this table, '
+            || 'or give this user a policy `FOR ALL USING (true)` and no restrictive one'
+        WHERE row_security_active($1::oid) AND (
+            SELECT bool_and(polpermissive) AND bool_or(polcmd = '*' AND pg_get_expr(polqual, polrelid) = 'true'
+                AND COALESCE(pg_get_expr(polwithcheck, polrelid), 'true') = 'true')
+            FROM pg_policy, unnest(polroles) AS grantee
+            WHERE polrelid = $1::oid AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))) IS NOT TRUE";
 
 const COLUMNS: &str = "
     SELECT attname::text, format_type(atttypid, atttypmod), NULLIF(atttypmod, -1) - 4,

@@ -26,6 +26,8 @@ type Case = (&'static [Change], &'static str);
 
 const KEY: &str = "PRIMARY KEY (message_id, consumer_name)";
 const NO_KEY: Change = Edit(KEY, "CHECK (1 = 1)");
+const SECURED: Change =
+    Then("ALTER TABLE CLAIMS ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY");
 const PARTIAL_KEY: Change = Then(
     "CREATE UNIQUE INDEX k ON CLAIMS (message_id, consumer_name) WHERE message_type IS NOT NULL",
 );
@@ -91,7 +93,12 @@ impl ByHand for Postgres {
         (&[Then("CREATE TABLE other () INHERITS (CLAIMS)")], "inherit"),
         (&[Then("ALTER TABLE inbox_messages SET UNLOGGED")], "SET LOGGED"),
         (&[Then("CREATE RULE r AS ON INSERT TO CLAIMS DO INSTEAD NOTHING")], "has a rule"),
-        (&[Then("ALTER TABLE CLAIMS ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")], "row-level security"),
+        (&[SECURED], "row-level security"),
+        (&[SECURED, Then("CREATE POLICY p ON CLAIMS USING (message_id <> '')")], "row-level security"),
+        (&[SECURED, Then("CREATE POLICY p ON CLAIMS FOR SELECT USING (true)")], "row-level security"),
+        (&[SECURED, Then("CREATE POLICY p ON CLAIMS TO pg_signal_backend USING (true)")], "row-level security"),
+        (&[SECURED, Then("CREATE POLICY p ON CLAIMS USING (true) WITH CHECK (false)")], "row-level security"),
+        (&[SECURED, Then("CREATE POLICY p ON CLAIMS USING (true); CREATE POLICY q ON CLAIMS AS RESTRICTIVE USING (false)")], "row-level security"),
         (&[Then("REVOKE INSERT ON inbox_dead_letters FROM CURRENT_USER")], "grant INSERT"),
     ];
     const HARMLESS: &[Change] = &[
@@ -100,7 +107,9 @@ impl ByHand for Postgres {
         Edit("bigint GENERATED ALWAYS AS IDENTITY", "bigserial"),
         PARTIAL_KEY,
         // It does not apply to the table's owner.
-        Then("ALTER TABLE CLAIMS ENABLE ROW LEVEL SECURITY"),
+        Then("ALTER TABLE inbox_attempts ENABLE ROW LEVEL SECURITY"),
+        SECURED,
+        Then("CREATE POLICY p ON CLAIMS USING (true); CREATE POLICY q ON CLAIMS USING (false)"),
     ];
 }
 
