@@ -105,6 +105,28 @@ impl ConsumerInfo {
         .collect()
     }
 
+    /// When the server forgets what the consumer has acked, if ever.
+    pub(super) fn forgets_its_place(&self) -> Option<String> {
+        if let Some(idle) = duration(&self.consumer["inactive_threshold"]) {
+            return Some(format!(
+                "when nobody asks it for {idle:?} (`inactive_threshold`, its own or in the stream's `consumer_limits`)"
+            ));
+        }
+        (self.consumer["mem_storage"] == true && self.stream["storage"] != "memory")
+            .then(|| "when all its servers restart (`mem_storage`)".to_owned())
+    }
+
+    /// The setting by which a consumer that is made anew misses what its predecessor had left.
+    fn skipping(&self) -> Option<String> {
+        match self.consumer["deliver_policy"].as_str() {
+            Some(policy @ ("new" | "last" | "last_per_subject")) => {
+                Some(format!("its `deliver_policy` {policy}"))
+            }
+            _ => (self.stream["retention"] == "interest")
+                .then(|| "the stream's `retention` interest".to_owned()),
+        }
+    }
+
     /// Settings under which messages would be lost or not be delivered.
     pub(super) fn problems(
         &self,
@@ -128,16 +150,12 @@ impl ConsumerInfo {
                  `durable_name`"
                     .to_owned(),
             );
-        } else if let Some(idle) = duration(&consumer["inactive_threshold"]) {
+        } else if let Some(when) = self.forgets_its_place()
+            && let Some(setting) = self.skipping()
+        {
             wrong(format!(
-                "is deleted, and its place in the stream with it, when nobody asks it for {idle:?} \
-                 (`inactive_threshold`): make it without, also in the stream's `consumer_limits`"
+                "forgets its place {when}, and by {setting} what waits is then lost: make it without the former"
             ));
-        }
-        if consumer["mem_storage"] == true && self.stream["storage"] != "memory" {
-            wrong(
-                "forgets its place in the stream when the server restarts (`mem_storage`): make it without".to_owned(),
-            );
         }
         if consumer["priority_groups"][0].is_string() {
             wrong("serves only members of its `priority_groups`: make it without".to_owned());
@@ -270,8 +288,6 @@ mod tests {
             (json!({"ack_policy": "none"}), "`ack_policy` none"),
             (json!({"deliver_subject": "x"}), "push consumer"),
             (json!({"durable_name": null}), "not durable"),
-            (json!({"inactive_threshold": 5}), "`inactive_threshold`"),
-            (json!({"mem_storage": true}), "`mem_storage`"),
             (json!({"priority_groups": ["a"]}), "`priority_groups`"),
             (json!({"headers_only": true}), "headers_only"),
             (json!({"max_bytes": 100}), "100 bytes"),
@@ -293,6 +309,35 @@ mod tests {
             let problems =
                 found(&ConsumerDeclaration::new(), &fine).problems("billing", None, &needs());
             assert_eq!(problems, Vec::<String>::new());
+        }
+    }
+
+    #[test]
+    fn a_consumer_may_forget_its_place_unless_that_loses_messages() {
+        for (setting, value) in [
+            ("inactive_threshold", json!(5)),
+            ("mem_storage", json!(true)),
+        ] {
+            for (retention, policy, is_refused) in [
+                ("limits", "all", false),
+                ("limits", "by_start_time", false),
+                ("workqueue", "all", false),
+                ("interest", "all", true),
+                ("limits", "new", true),
+                ("limits", "last", true),
+                ("limits", "last_per_subject", true),
+            ] {
+                let more = json!({setting: value, "deliver_policy": policy});
+                let mut found = found(&ConsumerDeclaration::new(), &more);
+                found.stream["retention"] = retention.into();
+                assert!(found.forgets_its_place().unwrap().contains(setting));
+                let problems = found.problems("billing", None, &needs());
+                assert_eq!(
+                    problems.len(),
+                    usize::from(is_refused),
+                    "{retention}, {more}"
+                );
+            }
         }
     }
 

@@ -294,6 +294,13 @@ impl Source for JetStreamSource {
                  messages (`discard`)"
             );
         }
+        if let Some(when) = info.forgets_its_place() {
+            tracing::warn!(
+                consumer = self.consumer.name,
+                "the consumer forgets its place {when}, and all that the stream holds then comes again: make it without, \
+                 or keep claims for as long as the stream keeps messages"
+            );
+        }
         let unreadable = if self.was_lost.swap(false, Ordering::Relaxed) {
             unreadable::find(&connection, &self.consumer, prefetch.get()).await
         } else {
