@@ -31,10 +31,6 @@ pub enum QueueKind {
 ///         .bind("shop", "order.*"),
 /// );
 /// ```
-///
-/// From RabbitMQ 4.0 on, a quorum queue without a delivery limit of its own drops a message after 20 redeliveries. So a new
-/// one is made with an `x-delivery-limit` of 2147483647, which whoever else declares it has to repeat. A queue that exists
-/// without this argument is taken as it is.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Declaration {
     kind: QueueKind,
@@ -136,6 +132,13 @@ impl Declaration {
         self.argument(DELIVERY_LIMIT, limit)
     }
 
+    /// Lifts the limit of 20 redeliveries that RabbitMQ 4 gives a quorum queue, by an `x-delivery-limit` of 2147483647.
+    /// Whoever else declares the queue has to repeat that argument, and an existing queue cannot get it.
+    #[must_use]
+    pub fn unlimited_deliveries(self) -> Self {
+        self.argument(DELIVERY_LIMIT, UNLIMITED)
+    }
+
     /// The exchange to which the queue dead-letters.
     #[must_use]
     pub fn dead_letter_exchange(self, exchange: impl Into<String>) -> Self {
@@ -166,14 +169,6 @@ impl Declaration {
                 _ => None,
             });
         limits.min()
-    }
-
-    /// The same without the server's default of a delivery limit.
-    pub(super) fn unlimited(self) -> Self {
-        match (self.kind, self.limit_of_deliveries()) {
-            (QueueKind::Quorum, None) => self.argument(DELIVERY_LIMIT, UNLIMITED),
-            _ => self,
-        }
     }
 
     /// All arguments, including the kind.
@@ -208,9 +203,9 @@ impl Declaration {
             } else if self.limit_of_deliveries().is_some_and(i64::is_negative) {
                 problems.push(format!(
                     "the queue `{queue}` is declared with a negative delivery limit, which RabbitMQ 3 takes for 0: \
-                     leave it off, and the queue is made without a limit"
+                     say `unlimited_deliveries` instead"
                 ));
-            } else if !has(DEAD_LETTER_EXCHANGE) {
+            } else if !has(DEAD_LETTER_EXCHANGE) && self.limit_of_deliveries() < Some(UNLIMITED) {
                 problems.push(format!(
                     "the queue `{queue}` is declared with a delivery limit and without a dead letter exchange, so \
                      RabbitMQ would drop messages: name one in `dead_letter_exchange`, or leave the limit off"

@@ -21,15 +21,18 @@ const MOST_GUESSES: usize = 32;
 pub(super) struct Queue {
     name: String,
     pub(super) exists: bool,
+    /// The server's last answer, if it did not tell all settings.
+    refusal: Option<String>,
     options: QueueDeclareOptions,
     arguments: Arguments,
 }
 
 impl Queue {
-    fn guess(name: &str, declaration: &Declaration) -> Self {
+    pub(super) fn guess(name: &str, declaration: &Declaration) -> Self {
         Self {
             name: name.to_owned(),
             exists: false,
+            refusal: None,
             options: QueueDeclareOptions {
                 durable: declaration.durable,
                 ..QueueDeclareOptions::default()
@@ -68,6 +71,7 @@ impl Queue {
             // A refusal closes the channel.
             channel = queue.channel(connection).await?;
             if queue.correct(&reason(&error)).is_none() {
+                queue.refusal = Some(reason(&error));
                 break;
             }
         }
@@ -144,8 +148,29 @@ impl Queue {
         })
     }
 
+    /// Logs what may lose messages and is not refused.
+    pub(super) fn warn(&self) {
+        if let Some(refusal) = &self.refusal {
+            tracing::warn!(
+                queue = self.name,
+                refusal,
+                "the queue's settings cannot be checked, which takes the permission `configure` and a name short enough \
+                 for the server's answers: see to it that it is durable, not `auto_delete`, and has no low delivery limit"
+            );
+        }
+        let settings = self.discarding();
+        if !settings.is_empty() {
+            tracing::warn!(
+                queue = self.name,
+                ?settings,
+                "the queue can drop messages before they are processed: make it durable and without `x-expires`, and give \
+                 its limits a dead letter exchange"
+            );
+        }
+    }
+
     /// The settings by which the queue's owner lets it drop messages that were not processed.
-    pub(super) fn discarding(&self) -> Vec<&str> {
+    fn discarding(&self) -> Vec<&str> {
         let drops = !self.has_dead_letter_exchange();
         let overflow = self.arguments.get("x-overflow");
         let drops_head = drops && overflow.is_none_or(|how| *how == "drop-head".into());

@@ -58,7 +58,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// AMQP tells a queue's settings only by refusing other ones, so the server logs a `precondition_failed` for each that
 /// [`declare`](Self::declare) does not name. A user without the permission *configure* learns only whether it is a
-/// stream, and nobody sees policies.
+/// stream, and gets a warning. Nobody sees policies.
 ///
 /// # What the server counts
 ///
@@ -68,7 +68,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// `amq.default`; without it, an error is logged and the message is delivered as it is. The copy has `user-id` and `CC` in
 /// the headers `amqp-user-id` and `x-inbox-cc`.
 ///
-/// A queue whose arguments name both a limit and a dead letter exchange is left to use them. A message that was
+/// A queue whose arguments name a dead letter exchange gets no copies, and is left to use it. A message that was
 /// dead-lettered and moved back (`x-death`) counts as redelivered.
 #[derive(Debug, Clone)]
 pub struct RabbitMqSource {
@@ -133,6 +133,7 @@ impl RabbitMqSource {
     }
 
     /// The queue's delivery limit, if it comes from a policy, which the source cannot see. The default is RabbitMQ 4's: 20.
+    /// `u32::MAX` says that the queue drops nothing, because it has no limit or a policy gives it a dead letter exchange.
     /// See [what the server counts](Self#what-the-server-counts).
     #[must_use]
     pub const fn delivery_limit(mut self, limit: u32) -> Self {
@@ -165,22 +166,26 @@ impl RabbitMqSource {
     }
 
     async fn inspect(&self, connection: &lapin::Connection) -> Result<Queue, SourceError> {
-        let declared = self.declaration.clone().map(Declaration::unlimited);
+        let declared = self.declaration.clone();
         let expected = declared.unwrap_or(Declaration::new(QueueKind::Quorum));
         Queue::inspect(connection, &self.queue, &expected).await
     }
 
     /// After how many redeliveries the queue may drop a message.
     fn drops_after(&self, queue: &Queue) -> i64 {
-        let own = queue.delivery_limit().unwrap_or(UNLIMITED);
-        if own < UNLIMITED && queue.has_dead_letter_exchange() {
+        // It drops nothing, and would dead-letter a copy under the wrong routing key.
+        if queue.has_dead_letter_exchange() {
             return UNLIMITED;
         }
+        // On every version, an unseen policy can be lower than the queue's own limit.
+        let own = queue.delivery_limit().unwrap_or(UNLIMITED);
         own.min(self.delivery_limit.unwrap_or(DELIVERY_LIMIT).into())
     }
 
-    /// What is wrong with the lowest of the delivery limits that were declared, stated and `found` at the server.
-    fn limit_problem(&self, found: Option<i64>, needs: &Needs) -> Option<String> {
+    /// What is wrong with the lowest delivery limit. One that others have set counts only if the `queue` drops by it.
+    fn limit_problem(&self, queue: Option<&Queue>, needs: &Needs) -> Option<String> {
+        let dropping = queue.filter(|queue| !queue.has_dead_letter_exchange());
+        let found = dropping.and_then(Queue::delivery_limit);
         let declared = self
             .declaration
             .as_ref()
@@ -188,7 +193,7 @@ impl RabbitMqSource {
         let limits = [
             (declared, "the limit in `Declaration::delivery_limit`"),
             (
-                self.delivery_limit.map(i64::from),
+                dropping.and(self.delivery_limit).map(i64::from),
                 "the queue's policy and the number in `RabbitMqSource::delivery_limit`",
             ),
             (found, "it by making the queue anew"),
@@ -197,7 +202,7 @@ impl RabbitMqSource {
             .into_iter()
             .filter_map(|(limit, remedy)| Some((limit?, remedy)))
             .min()?;
-        (limit < i64::from(needs.most_attempts)).then(|| {
+        (limit < UNLIMITED.min(needs.most_attempts.into())).then(|| {
             format!(
                 "the RabbitMQ queue `{}` gives a message up after {limit} redeliveries (`x-delivery-limit`), and a handler \
                  may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
@@ -216,15 +221,7 @@ impl RabbitMqSource {
         if let Some(problem) = queue.problem() {
             return Err(SourceError::new(problem));
         }
-        let settings = queue.discarding();
-        if !settings.is_empty() {
-            tracing::warn!(
-                queue = self.queue,
-                ?settings,
-                "the queue can drop messages before they are processed: make it durable and without `x-expires`, and give \
-                 its limits a dead letter exchange"
-            );
-        }
+        queue.warn();
         let failed = |what: &str, error: &lapin::Error| {
             SourceError::new(format!(
                 "the queue `{}` cannot be consumed: {what} ({})",
@@ -238,11 +235,7 @@ impl RabbitMqSource {
             .create_channel()
             .await
             .map_err(|error| failed("no channel", &error))?;
-        if let Some(mut declaration) = self.declaration.clone() {
-            // The queue is new, or was made this way.
-            if queue.delivery_limit() == Some(UNLIMITED) {
-                declaration = declaration.unlimited();
-            }
+        if let Some(declaration) = &self.declaration {
             declaration.declare(&channel, &self.queue, &name).await?;
         } else if !queue.exists {
             return Err(SourceError::new(format!(
@@ -334,12 +327,9 @@ impl Source for RabbitMqSource {
             return Ok(learned.problems([problem]));
         }
         let queue = self.inspect(&self.broker.connect().await?).await?;
-        let limit = queue
-            .delivery_limit()
-            .filter(|limit| *limit < UNLIMITED && !queue.has_dead_letter_exchange());
         Ok(learned
             .problems(queue.problem())
-            .problems(self.limit_problem(limit, needs)))
+            .problems(self.limit_problem(Some(&queue), needs)))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -362,6 +352,27 @@ mod tests {
 
     fn source() -> RabbitMqSource {
         RabbitMq::new("amqp://localhost").queue("orders")
+    }
+
+    fn queue(source: &RabbitMqSource) -> Queue {
+        let declared = source.declaration.clone();
+        Queue::guess("orders", &declared.unwrap_or(QueueKind::Quorum.into()))
+    }
+
+    #[test]
+    fn a_queue_is_taken_to_drop_messages_unless_it_is_known_not_to() {
+        let quorum = || Declaration::new(QueueKind::Quorum);
+        for (source, limit) in [
+            (source(), 20),
+            (source().declare(quorum().unlimited_deliveries()), 20),
+            (source().delivery_limit(u32::MAX), UNLIMITED),
+            (
+                source().declare(quorum().dead_letter_exchange("dead")),
+                UNLIMITED,
+            ),
+        ] {
+            assert_eq!(source.drops_after(&queue(&source)), limit, "{source:?}");
+        }
     }
 
     #[test]
@@ -454,18 +465,14 @@ mod tests {
                 Some("`RabbitMqSource::delivery_limit`"),
             ),
             (source().delivery_limit(5), None),
-            // A policy and an argument: the lower one counts.
-            (
-                declared(9).delivery_limit(2),
-                Some("`RabbitMqSource::delivery_limit`"),
-            ),
+            (declared(9).delivery_limit(2), None),
             (
                 declared(2).delivery_limit(9),
                 Some("`Declaration::delivery_limit`"),
             ),
             (source(), None),
         ] {
-            let problems = Vec::from_iter(source.limit_problem(None, &needs));
+            let problems = Vec::from_iter(source.limit_problem(Some(&queue(&source)), &needs));
             assert_eq!(problems.len(), usize::from(says.is_some()), "{problems:?}");
             for problem in problems {
                 for word in ["`orders`", "`x-delivery-limit`", "5 times", says.unwrap()] {

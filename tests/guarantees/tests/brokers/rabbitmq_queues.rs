@@ -106,11 +106,44 @@ async fn an_existing_queue_that_would_lose_messages_is_refused_and_left_as_it_is
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_that_the_source_makes_has_no_delivery_limit() {
+async fn a_producer_can_declare_the_queue_that_the_source_has_made() {
+    let queue = TestQueue::attach(&environment("AMQP_URL"), unique("q")).await;
+    let source = queue.source().declare(QueueKind::Quorum);
+    drop(source.open(NonZeroUsize::MIN).await.unwrap());
+    let same = made(
+        queue.name.clone(),
+        false,
+        &[("x-queue-type", text("quorum"))],
+    )
+    .await;
+    same.publish(order("m-1")).await;
+    assert_billed_once(&queue, source).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_prefetched_outlives_a_process_that_always_dies_of_its_first_message() {
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let mut ids = Vec::from_iter((0..16).map(|n| format!("m-{n}")));
+    for id in &ids {
+        queue.publish(order(id)).await;
+    }
+    let source = queue.source();
+    for _ in 0..REDELIVERIES {
+        next(&mut source.open(NonZeroUsize::new(100).unwrap()).await.unwrap()).await;
+    }
+    let mut assignment = source.open(NonZeroUsize::new(100).unwrap()).await.unwrap();
+    while !ids.is_empty() {
+        let arrived = next(&mut assignment).await.envelope.id.unwrap();
+        ids.retain(|id| *id != arrived);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_can_be_made_without_a_delivery_limit() {
     let queue = TestQueue::attach(&environment("AMQP_URL"), unique("q")).await;
     let source = queue
         .source()
-        .declare(TestQueue::declaration(QueueKind::Quorum));
+        .declare(TestQueue::declaration(QueueKind::Quorum).unlimited_deliveries());
     drop(source.open(NonZeroUsize::MIN).await.unwrap());
     queue.until_consumed_by(0).await;
     queue.publish(order("m-1")).await;
@@ -188,6 +221,17 @@ async fn a_message_outlives_any_number_of_connections_and_stays_the_same() {
     }
     assert_billed_once(&queue, source).await;
     assert_eq!(other.left().await, 1);
+}
+
+#[tokio::test]
+async fn a_queue_that_cannot_be_checked_gets_one_warning() {
+    let (log, _guard) = EventLog::of_thread();
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    for (source, warnings) in [(queue.source(), 0), (restricted(&queue, "").await, 1)] {
+        drop(source.open(NonZeroUsize::MIN).await.unwrap());
+        let log = log.text();
+        assert_eq!(log.matches("`configure`").count(), warnings, "{log}");
+    }
 }
 
 #[tokio::test]
