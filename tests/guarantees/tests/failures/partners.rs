@@ -168,10 +168,10 @@ async fn a_lease_that_runs_out_behind_a_slow_partner_makes_no_copy() {
         Postgres::number(&sandbox.pool, parked).await == 0
     })
     .await;
-    running.stop().await;
+    let copies = running.stop().await.handed_back as u64 + monitor.total().duplicates;
     sandbox.assert_stored_once("m-1").await;
     // A lease can still be taken at the very moment of an ack.
-    assert!(monitor.total().duplicates < 4, "{:?}", monitor.total());
+    assert!(copies < 3, "{copies} copies");
 }
 
 #[derive(Default)]
