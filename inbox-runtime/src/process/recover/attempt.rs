@@ -15,12 +15,35 @@ const COUNTING: &str = "counting the failure";
 /// Nobody can wake a message at its broker, so one that could be woken waits there no longer than this.
 const LONGEST_AT_THE_BROKER: Duration = Duration::from_secs(8);
 
+enum Next {
+    GiveUp,
+    Wait { delay: Duration, is_wakeable: bool },
+}
+
 pub(super) async fn spend<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     handler: &Registered<Db>,
     member: &mut Member<Db>,
     failure: &Failure,
 ) -> Outcome {
+    let Next::Wait { delay, is_wakeable } = count(worker, handler, member, failure).await? else {
+        let reason = DeadLetterReason::AttemptsExhausted;
+        return dead_letter::give_up(worker, handler, member, reason, &failure.text).await;
+    };
+    let is_long = delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.longest_delay_in_memory);
+    if is_wakeable && is_long && member.job.receipt.stored_for().is_none() {
+        return park(worker, handler, member, delay).await;
+    }
+    wait(worker, handler, member, delay, Retry::Failed(delay)).await
+}
+
+/// Counts in a transaction of its own.
+async fn count<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    handler: &Registered<Db>,
+    member: &mut Member<Db>,
+    failure: &Failure,
+) -> Result<Next, Retry> {
     let asked = match failure.kind {
         FailureKind::Handler(asked) => asked.map(|asked| asked.min(HandlerError::LONGEST_DELAY)),
         _ => None,
@@ -31,11 +54,8 @@ pub(super) async fn spend<Db: InboxDatabase>(
 
     let mut session = worker.session().await?;
     statement(COUNTING, session.begin(&worker.cx.begin)).await?;
-    let attempts = statement(
-        COUNTING,
-        session.record_failure(key, text, member.job.has_open_start),
-    )
-    .await?;
+    let recording = session.record_failure(key, text, member.job.has_open_start);
+    let attempts = statement(COUNTING, recording).await?;
     let spent = Spent {
         attempts,
         since_first: statement(COUNTING, session.failing_for(key)).await?,
@@ -48,48 +68,33 @@ pub(super) async fn spend<Db: InboxDatabase>(
     member.job.failing_since = Instant::now().checked_sub(spent.since_first);
     let is_last = handler.attempts.are_used_up(spent);
     let is_spared = is_last && pause::is_paused(&member.job, text);
-    let is_dead = is_last && !is_spared;
-    if is_spared {
+    let next = if is_spared {
         // The count is taken back, so that the message has an attempt left when the handler works again.
         statement(COUNTING, session.roll_back()).await?;
         statement(COUNTING, session.begin(&worker.cx.begin)).await?;
-    }
-    let is_wakeable =
-        asked.is_none() && (is_spared || spent.may_pass && handler.attempts.allow_waking(attempts));
-    if !is_dead {
-        statement(
-            COUNTING,
-            session.set_wakeable(member.key(handler), is_wakeable),
-        )
-        .await?;
+        Next::Wait {
+            delay: spent.delay.max(handler.retry.longest),
+            is_wakeable: asked.is_none(),
+        }
+    } else if is_last {
+        Next::GiveUp
+    } else {
+        Next::Wait {
+            delay: spent.delay,
+            is_wakeable: asked.is_none() && !is_final && handler.attempts.allow_waking(attempts),
+        }
+    };
+    if let Next::Wait { is_wakeable, .. } = next {
+        let marking = session.set_wakeable(member.key(handler), is_wakeable);
+        statement(COUNTING, marking).await?;
     }
     worker.commit(session).await?;
     member.job.has_counts = true;
-
-    let delay = if is_spared {
-        spent.delay.max(handler.retry.longest)
-    } else {
+    if !is_spared {
         member.job.has_open_start = false;
         report(handler, member, failure, attempts);
-        spent.delay
-    };
-    if is_dead {
-        dead_letter::give_up(
-            worker,
-            handler,
-            member,
-            DeadLetterReason::AttemptsExhausted,
-            text,
-        )
-        .await
-    } else if is_wakeable
-        && delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.longest_delay_in_memory)
-        && member.job.receipt.stored_for().is_none()
-    {
-        park(worker, handler, member, delay).await
-    } else {
-        wait(worker, handler, member, delay, Retry::Failed(delay)).await
     }
+    Ok(next)
 }
 
 fn report<Db: InboxDatabase>(
