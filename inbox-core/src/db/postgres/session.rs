@@ -19,6 +19,10 @@ pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// With settings and advisory locks, this is DISCARD ALL without the loss of prepared statements and plans.
 const DROP_LEFTOVERS: [&str; 3] = ["CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"];
 
+/// Our transactions say READ WRITE, which would also overrule an administrator who has frozen the database.
+const UNLESS_FROZEN: &str = "DO $$ BEGIN IF current_setting('transaction_read_only')::bool THEN \
+    RAISE read_only_sql_transaction USING MESSAGE = 'the database is read-only'; END IF; END $$";
+
 impl Sessions for Postgres {
     type State = State;
 
@@ -33,6 +37,7 @@ impl Sessions for Postgres {
             mark: String::new(),
         }));
         let mut pipeline = Pipeline::new(statements, &mut state);
+        pipeline.push(UNLESS_FROZEN);
         push_begin(&mut pipeline, "BEGIN", statements.worker_settings);
         // The driver counts a transaction only if one stays open. Our next text ends it.
         pipeline.extend(["COMMIT", BEGIN_TO_READ]);

@@ -211,6 +211,42 @@ async fn a_start_that_was_counted_without_an_answer_is_no_crash_on_mysql() {
     stage.stop().await;
 }
 
+#[tokio::test]
+async fn a_database_that_an_administrator_has_frozen_is_not_written_to_on_postgres() {
+    let (log, _guard) = EventLog::of_thread();
+    let sandbox = Postgres::fresh(2).await;
+    let (proxy, options) = Postgres::proxy_to(&sandbox).await;
+    let pool = PoolOptions::new().connect_lazy_with(options.clone());
+    let stage = Stage::start(
+        &pool,
+        Script::default(),
+        postgres::charge::handler(),
+        |builder| builder,
+    )
+    .await;
+    pool.set_connect_options(
+        options
+            .clone()
+            .options([("default_transaction_read_only", "on")]),
+    );
+    eventually("the old connections are gone", || async {
+        proxy.cut();
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        log.text().contains("read-only transaction")
+    })
+    .await;
+    stage.publish("m-1");
+    eventually("it was tried", || async {
+        log.text().contains("the database is read-only") || stage.acks("m-1") > 0
+    })
+    .await;
+    assert_eq!(sandbox.ledger_total().await, 0);
+    pool.set_connect_options(options);
+    all_acked(&stage.broker).await;
+    sandbox.assert_stored_once("m-1").await;
+    stage.stop().await;
+}
+
 /// W5, counted in messages: each takes 50 ms at least, so a connection of 500 ms has time for about ten.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_worker_keeps_no_connection_beyond_its_lifetime_on_postgres() {
