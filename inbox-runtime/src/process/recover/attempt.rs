@@ -73,7 +73,7 @@ async fn count<Db: InboxDatabase>(
         statement(COUNTING, session.roll_back()).await?;
         statement(COUNTING, session.begin(&worker.cx.begin)).await?;
         Next::Wait {
-            delay: spent.delay.max(handler.retry.longest),
+            delay: pause::delay_of_spared(handler).max(asked.unwrap_or_default()),
             is_wakeable: asked.is_none(),
         }
     } else if is_last {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use inbox_core::{FailureText, InboxDatabase};
 
-use crate::model::{Job, Retry};
+use crate::model::{Job, Registered, Retry};
 
 /// How long a message that came from the database waits there. In hand, its lease would run out.
-const IN_THE_DATABASE: Duration = Duration::from_secs(10);
+const IN_THE_DATABASE: Duration = Duration::from_secs(5);
 
 /// `Ok`: this refusal is the message's own affair.
 pub(super) fn unless_paused<Db: InboxDatabase>(
@@ -25,6 +25,15 @@ pub(super) fn unless_paused<Db: InboxDatabase>(
         Some(_) => Retry::Failed(IN_THE_DATABASE),
         None => Retry::Paused,
     })
+}
+
+/// The delay of a message that keeps its last attempt. A few come back soon, to find out when the handler works again.
+pub(super) fn delay_of_spared<Db: InboxDatabase>(handler: &Registered<Db>) -> Duration {
+    if handler.counters.refusals.probe.take_turn() {
+        IN_THE_DATABASE.min(handler.retry.longest)
+    } else {
+        handler.retry.longest
+    }
 }
 
 /// Whether the job's handler, or else its source, is paused. Says so once a minute.

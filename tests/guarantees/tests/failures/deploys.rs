@@ -161,6 +161,31 @@ async fn bad_messages_among_good_ones_are_dead_letters_also_after_a_burst() {
     running.stop().await;
 }
 
+#[inbox_handler(consumer = "billing", max_attempts = 1)]
+async fn charge_once(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[tokio::test]
+async fn a_pause_whose_messages_are_all_parked_ends_without_a_new_message() {
+    let shop = Shop::with_orders(ALL).await;
+    let refuse =
+        "CREATE TRIGGER refuse BEFORE INSERT ON ledger BEGIN SELECT RAISE(ABORT, 'no'); END";
+    Sqlite::run(&shop.sandbox.pool, refuse).await;
+    let (_, running) = shop.deploy(charge_once::handler()).await;
+    all_acked(&shop.broker).await;
+    Sqlite::run(&shop.sandbox.pool, "DROP TRIGGER refuse").await;
+    eventually("the rest is booked", || async {
+        shop.sandbox.ledger_total().await == (ALL - PAUSE_AFTER) as i64
+    })
+    .await;
+    running.stop().await;
+}
+
 #[inbox_handler(consumer = "billing", on = "OrderPlacde", timeout = "100ms")]
 async fn quick_typo(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
