@@ -110,15 +110,19 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Whether it runs now. Ends a wait that is over; of the jobs that are paused, one at a time gets a turn.
     pub(crate) fn take_turn(&mut self) -> bool {
-        if let Status::Waiting { until, why } = self.status
-            && until <= Instant::now()
-        {
-            let refusals = &self.counters().refusals;
-            if why == Retry::Paused && self.is_paused() && !refusals.probe.take_turn() {
-                self.wait(why);
-            } else {
-                self.status = Status::Open;
+        match self.status {
+            Status::Waiting {
+                why: Retry::Paused, ..
+            } if self.must_be_acked() => self.status = Status::Open,
+            Status::Waiting { until, why } if until <= Instant::now() => {
+                let probe = &self.counters().refusals.probe;
+                if why == Retry::Paused && self.is_paused() && !probe.take_turn() {
+                    self.wait(why);
+                } else {
+                    self.status = Status::Open;
+                }
             }
+            _ => {}
         }
         self.status == Status::Open
     }
@@ -201,8 +205,13 @@ impl<Db: InboxDatabase> Job<Db> {
         is_free && self.receipt.jobs == 1 && capabilities.longest_delay >= Some(delay)
     }
 
+    /// Whether it can neither stay in hand nor go back.
+    pub(crate) fn must_be_acked(&self) -> bool {
+        self.time_left().is_zero() && !self.has_deliveries_left()
+    }
+
     /// Whether it may go back to its broker once more. One that counts deliveries is trusted with a few.
-    pub(crate) fn has_deliveries_left(&self) -> bool {
+    fn has_deliveries_left(&self) -> bool {
         !self.route.capabilities.counts_hand_backs
             || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
     }

@@ -16,9 +16,8 @@ pub(super) fn unless_paused<Db: InboxDatabase>(
     job: &Job<Db>,
     refusal: &FailureText,
 ) -> Result<(), Retry> {
-    // What cannot be held for ever is handed back. Better a dead letter than dropped for too many deliveries.
-    let can_wait = job.route.capabilities.settle_window.is_none() || job.has_deliveries_left();
-    if !is_paused(job, refusal) || !can_wait {
+    // Better a dead letter than dropped by the broker.
+    if !is_paused(job, refusal) || job.must_be_acked() {
         return Ok(());
     }
     Err(match job.receipt.stored {

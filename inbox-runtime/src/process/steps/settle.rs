@@ -55,6 +55,7 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         return Next::HandBack(Some(delay));
     }
     match job.time_left() {
+        Duration::ZERO if why == Retry::Paused && job.must_be_acked() => Next::Requeue,
         Duration::ZERO => Next::HandBack(None),
         // A longer delay is waited in pieces, with a look at the delivery after each.
         left => Next::Delay(delay.min(left).min(longest_in_memory)),
