@@ -2,11 +2,16 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use super::refusals::Refusals;
 
-/// After so many failed tries in a row somebody should look.
-const FAILING_AFTER: u32 = 10;
+/// After so many failed tries in a row, or dead letters in a series, somebody should look.
+pub(super) const TOO_MANY: u32 = 10;
+
+/// A series of dead letters is over after so long without one.
+const END_OF_SERIES: Duration = Duration::from_secs(60);
 
 /// How often messages had each outcome since the inbox was built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -81,6 +86,8 @@ pub(crate) enum Event {
 pub(crate) struct Counters {
     events: [AtomicU64; Event::NotStored as usize + 1],
     failed_in_a_row: AtomicU32,
+    /// When the last dead letter was made, and which of its series it was.
+    series: Mutex<Option<(Instant, u32)>>,
     pub(crate) refusals: Refusals,
 }
 
@@ -89,12 +96,18 @@ impl Counters {
         Self {
             events: Default::default(),
             failed_in_a_row: AtomicU32::new(0),
+            series: Mutex::default(),
             refusals: Refusals::new(pause_after),
         }
     }
 
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].fetch_add(1, Relaxed);
+        if event == Event::DeadLetter {
+            let mut series = self.series();
+            let before = series.map_or(0, |(_, length)| length);
+            *series = Some((Instant::now(), before.saturating_add(1)));
+        }
         match event {
             Event::Processed | Event::DeadLetter => self.failed_in_a_row.store(0, Relaxed),
             Event::Failure | Event::Infrastructure => {
@@ -104,7 +117,17 @@ impl Counters {
         }
     }
 
+    pub(super) fn recent_dead_letters(&self) -> u64 {
+        self.series().map_or(0, |(_, length)| length.into())
+    }
+
+    fn series(&self) -> MutexGuard<'_, Option<(Instant, u32)>> {
+        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        series.take_if(|(last, _)| last.elapsed() >= END_OF_SERIES);
+        series
+    }
+
     pub(super) fn is_failing(&self) -> bool {
-        self.failed_in_a_row.load(Relaxed) >= FAILING_AFTER
+        self.failed_in_a_row.load(Relaxed) >= TOO_MANY
     }
 }

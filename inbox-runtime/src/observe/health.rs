@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use inbox_core::FailureText;
 
+use super::counts::TOO_MANY;
+
 /// The state of an inbox. [`is_ready`](Self::is_ready) and [`needs_attention`](Self::needs_attention) sum it up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -24,6 +26,8 @@ pub struct Health {
     /// Consumers with a handler whose last ten tries all failed, as when a partner is away. Like a pause, it is shown
     /// until this instance has a success of its own.
     pub failing_consumers: Vec<String>,
+    /// Dead letters since the last minute without one, as when one type among several has no handler.
+    pub recent_dead_letters: u64,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
     /// privilege, a dead letter that cannot be stored.
     pub fault: Option<String>,
@@ -38,7 +42,8 @@ impl Health {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, paused, failing or at fault; not for starting or stopping.
+    /// Must somebody look? Yes if anything is down, paused, failing or at fault, and from ten recent dead letters on.
+    /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
     #[must_use]
@@ -48,6 +53,7 @@ impl Health {
             || !self.paused_sources.is_empty()
             || !self.paused_consumers.is_empty()
             || !self.failing_consumers.is_empty()
+            || self.recent_dead_letters >= TOO_MANY.into()
             || self.fault.is_some()
     }
 

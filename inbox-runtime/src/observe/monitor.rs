@@ -85,6 +85,7 @@ impl Monitor {
         let state = &*self.0;
         let is_paused = |counters: &Counters| counters.refusals.is_paused();
         let sources = state.sources.iter();
+        let all = state.consumers.iter().chain(&state.unrouted);
         let fault = self.fault().clone();
         Health {
             is_stopping: state.stop.is_cancelled(),
@@ -95,6 +96,9 @@ impl Monitor {
             paused_sources: names(&state.unrouted, is_paused),
             paused_consumers: names(&state.consumers, is_paused),
             failing_consumers: names(&state.consumers, Counters::is_failing),
+            recent_dead_letters: all
+                .map(|(_, counters)| counters.recent_dead_letters())
+                .sum(),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }

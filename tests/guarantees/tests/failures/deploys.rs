@@ -157,7 +157,8 @@ async fn bad_messages_among_good_ones_are_dead_letters_also_after_a_burst() {
     }
     assert_eq!(shop.sandbox.dead_letters().await, ["undecodable"; 36]);
     assert_eq!(shop.sandbox.ledger_total().await, 4);
-    assert!(!monitor.health().needs_attention());
+    let health = monitor.health();
+    assert!(health.paused_consumers.is_empty() && health.needs_attention());
     running.stop().await;
 }
 
