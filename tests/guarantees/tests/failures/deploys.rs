@@ -79,12 +79,13 @@ impl Shop {
     }
 }
 
+fn times_paused(log: &EventLog) -> usize {
+    log.text().matches(r#"outcome="paused""#).count()
+}
+
 /// Waits until each message in hand was refused, and one of them twice.
 async fn until_paused(log: &EventLog) {
-    eventually("the pause", || async {
-        log.text().matches(r#"outcome="paused""#).count() > PREFETCH
-    })
-    .await;
+    eventually("the pause", || async { times_paused(log) > PREFETCH }).await;
     let is_it = |line: &str| line.contains("ERROR") && line.contains("paused:");
     assert!(log.text().lines().any(is_it));
 }
@@ -207,4 +208,19 @@ async fn a_long_pause_does_not_use_up_the_deliveries_that_a_broker_allows() {
             .any(|settled| settled.verdict != Verdict::Ack)
     );
     assert_eq!(shop.sandbox.dead_letters().await.len(), PAUSE_AFTER + 1);
+}
+
+#[tokio::test]
+async fn reconnects_do_not_wear_a_pause_away() {
+    let (log, _guard) = EventLog::of_thread();
+    let mut shop = Shop::with_orders(PAUSE_AFTER + 1).await;
+    shop.capabilities = Capabilities::new().settle_window(Duration::from_mins(30));
+    let (_, running) = shop.deploy(typo::handler()).await;
+    for _ in 0..8 {
+        let before = times_paused(&log);
+        eventually("it is kept", || async { times_paused(&log) > before }).await;
+        shop.broker.disconnect("orders");
+    }
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await.len(), PAUSE_AFTER);
 }
