@@ -400,10 +400,10 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
     let mut trips = scene.asked().await;
     // The driver may be new to the handler's statements on the pool's other connection.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
-    // The pool's look again, a clean session; with the claim come three PREPAREs and the end of an empty transaction.
+    // The pool's look again, a writable and clean session; with the claim come three PREPAREs and the end of an empty transaction.
     let expected = [
         0,
-        10 - usize::from(scene.is_13),
+        11 - usize::from(scene.is_13),
         4 + CLAIM_WHEN_CLEAN,
         OWN,
         OWN,
