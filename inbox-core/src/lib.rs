@@ -48,13 +48,14 @@ pub use error::{BoxError, HandlerError};
 pub use handler::{
     Attempt, Batch, BatchLimits, Batched, CallError, DecodeError, ExtractError, FromBatch,
     FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
-    HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Message, Messages, Requirements,
-    RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap, StateRequirement,
+    HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Message, Messages, Mode, OnDeadLetter,
+    Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap,
+    StateRequirement,
 };
 pub use message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom, IdProblem,
-    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, MAX_ID_BYTES, MessageId,
-    OrderBy, PayloadHash, UnreadablePayload, broker_side_identifier,
+    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime, MAX_ID_BYTES,
+    MessageId, NotBefore, OrderBy, PayloadHash, UnreadablePayload, broker_side_identifier,
 };
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};

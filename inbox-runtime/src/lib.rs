@@ -88,10 +88,10 @@ pub use inbox_core::{
     ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError, FromBatch,
     FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
     HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey, InboxDatabase, Incoming,
-    Isolation, Learned, Message, MessageId, Messages, MigrationError, Needs, OrderBy, PublishError,
-    Publisher, Requirements, Reservation, RetryDelays, SameDatabase, Savepoint, Settle,
-    SettleError, SettleToken, SharedState, SingleMessage, Source, SourceError, State, StateMap,
-    Tables, Tx, UnreadablePayload, Verdict,
+    InvalidTime, Isolation, Learned, Message, MessageId, Messages, MigrationError, Mode, Needs,
+    NotBefore, OnDeadLetter, OrderBy, PublishError, Publisher, Requirements, Reservation,
+    RetryDelays, SameDatabase, Savepoint, Settle, SettleError, SettleToken, SharedState,
+    SingleMessage, Source, SourceError, State, StateMap, Tables, Tx, UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

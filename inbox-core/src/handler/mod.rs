@@ -17,5 +17,5 @@ pub use function::{Handler, HandlerFn, HandlerFuture, HandlerTx};
 pub use incoming::Incoming;
 pub use outcome::{CallError, DecodeError, ExtractError, HandlerOutcome, IntoHandlerError};
 pub use registration::{HandlerOn, Rejected, SameDatabase};
-pub use spec::{BatchLimits, HandlerSpec, RetryDelays};
+pub use spec::{BatchLimits, HandlerSpec, Mode, OnDeadLetter, RetryDelays};
 pub use state::{Requirements, SharedState, StateMap, StateRequirement};

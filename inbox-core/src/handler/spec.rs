@@ -5,7 +5,7 @@ use std::panic::Location;
 use std::time::Duration;
 
 use crate::db::Isolation;
-use crate::message::{IdFrom, OrderBy};
+use crate::message::{IdFrom, NotBefore, OrderBy};
 
 /// What the attribute said about a handler, with the defaults filled in.
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +42,12 @@ pub struct HandlerSpec {
     pub order_by: Option<OrderBy>,
     /// How many messages one call takes at most; `None`: the handler takes one message.
     pub batch: Option<BatchLimits>,
+    /// Whether a message is acked after it was processed, or after it was stored. Default inline.
+    pub mode: Mode,
+    /// What a dead letter means for the stored messages with its ordering key. Default: they wait.
+    pub on_dead_letter: OnDeadLetter,
+    /// Where a stored message says when it is due; `None`: every message is due at once.
+    pub not_before: Option<NotBefore>,
 }
 
 impl HandlerSpec {
@@ -65,6 +71,9 @@ impl HandlerSpec {
             own_transaction: false,
             order_by: None,
             batch: None,
+            mode: Mode::Inline,
+            on_dead_letter: OnDeadLetter::Stop,
+            not_before: None,
         }
     }
 
@@ -145,6 +154,54 @@ impl HandlerSpec {
         self.isolation = isolation;
         self
     }
+
+    /// Sets the mode.
+    #[must_use]
+    pub const fn mode(mut self, mode: Mode) -> Self {
+        self.mode = mode;
+        self
+    }
+
+    /// Sets what a dead letter means for the messages behind it. Needs [`Mode::Stored`] and
+    /// [`order_by`](Self::order_by()).
+    #[must_use]
+    pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {
+        self.on_dead_letter = policy;
+        self
+    }
+
+    /// Sets where a message says when it is due. Needs [`Mode::Stored`].
+    #[must_use]
+    pub const fn not_before(mut self, from: NotBefore) -> Self {
+        self.not_before = Some(from);
+        self
+    }
+
+    /// Whether its mode is [`Mode::Stored`].
+    #[must_use]
+    pub const fn is_stored(&self) -> bool {
+        matches!(self.mode, Mode::Stored)
+    }
+}
+
+/// When a message is acked. Both modes make the same claims, so a handler can be switched from one to the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Mode {
+    /// After the handler's transaction has committed.
+    #[default]
+    Inline,
+    /// After it was stored in the database, from where the handler gets it.
+    Stored,
+}
+
+/// What becomes of the stored messages that wait behind one that is given up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OnDeadLetter {
+    /// They wait until an operator resumes or skips it. Messages with other ordering keys go on.
+    #[default]
+    Stop,
+    /// They go on without it.
+    Continue,
 }
 
 /// What a handler says about the delays after its counted failures. What it does not say is the builder's.

@@ -1,4 +1,6 @@
-//! The places in a message that can hold its id or its ordering key.
+//! The places in a message that can hold its id, its ordering key or the time at which it is due.
+
+use std::fmt;
 
 use super::no_identity;
 
@@ -21,7 +23,10 @@ pub enum IdFrom {
 
 /// Where the ordering key comes from. Messages with the same ordering key go to one worker, one after another.
 ///
-/// A message without the value, or whose value is neither text nor an integer, is not ordered.
+/// A message without the value, or whose value is neither text nor an integer, is not ordered for an inline handler,
+/// and a dead letter for a stored one.
+///
+/// `Display` writes it as the attribute does: `payload:/customer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderBy {
@@ -31,6 +36,37 @@ pub enum OrderBy {
     Header(&'static str),
     /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     Payload(&'static str),
+}
+
+impl fmt::Display for OrderBy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Key => f.write_str("key"),
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
+        }
+    }
+}
+
+/// Where a message says when it is due; [`Envelope::not_before`](crate::Envelope::not_before) lists the forms of a time.
+///
+/// `Display` writes it as the attribute does: `header:x-not-before`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NotBefore {
+    /// The value of a header.
+    Header(&'static str),
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
+    Payload(&'static str),
+}
+
+impl fmt::Display for NotBefore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
+        }
+    }
 }
 
 /// Where a source looks for the id of a message, in its order.

@@ -1,6 +1,6 @@
 //! What the attribute said, as a value of the handler.
 
-use crate::parse::{Args, IdFrom, Isolation, OrderBy, Place, Root};
+use crate::parse::{Args, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
@@ -67,13 +67,37 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         let linger = set_duration("linger", batch.linger, place);
         quote_spanned!(place=> .batch(#root::__private::BatchLimits::new(#max) #linger))
     });
+    let stored = stored(args, &root, place);
     quote_spanned! {place=>
         #root::__private::HandlerSpec::of::<Self>(#consumer)
-        #on #from #id #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction
+        #on #from #id #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction #stored
     }
 }
 
-/// The variant of `IdFrom` or `OrderBy` that names a place in the message.
+/// Output: `.mode(Mode::Stored).not_before(NotBefore::Header("x-not-before"))`
+fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
+    let mode = args.mode.map(|mode| {
+        let variant = match mode {
+            Mode::Inline => quote_spanned!(place=> Inline),
+            Mode::Stored => quote_spanned!(place=> Stored),
+        };
+        quote_spanned!(place=> .mode(#root::__private::Mode::#variant))
+    });
+    let on_dead_letter = args.on_dead_letter.map(|policy| {
+        let variant = match policy {
+            OnDeadLetter::Stop => quote_spanned!(place=> Stop),
+            OnDeadLetter::Continue => quote_spanned!(place=> Continue),
+        };
+        quote_spanned!(place=> .on_dead_letter(#root::__private::OnDeadLetter::#variant))
+    });
+    let not_before = args.not_before.as_ref().map(|at| {
+        let variant = variant(at, place);
+        quote_spanned!(place=> .not_before(#root::__private::NotBefore::#variant))
+    });
+    quote!(#mode #on_dead_letter #not_before)
+}
+
+/// The variant of `IdFrom`, `OrderBy` or `NotBefore` that names a place in the message.
 fn variant(place: &Place, span: Span) -> TokenStream {
     match place {
         Place::Header(name) => quote_spanned!(span=> Header(#name)),

@@ -2,16 +2,23 @@
 
 use super::batch::Batch;
 use super::options::{AttrOption, OPTIONS};
-use super::reader::{self, Target};
+use super::reader::{self, Given, Target};
 use super::retry::Retry;
 use super::unknown;
 use super::values::{
-    consumer, duration, flag, id::IdFrom, isolation::Isolation, names, number, order::OrderBy,
+    consumer, duration, flag,
+    id::IdFrom,
+    isolation::Isolation,
+    names, number,
+    order::OrderBy,
+    place::Place,
     root::Root,
+    stored::{self, Mode, OnDeadLetter},
 };
 use crate::diag::{Diagnostics, Finding};
 use proc_macro2::{Ident, TokenStream};
 use std::time::Duration;
+use syn::ext::IdentExt;
 use syn::parse::ParseStream;
 use syn::{Expr, LitStr};
 
@@ -32,9 +39,12 @@ pub(crate) struct Args {
     /// Something was given that is probably meant to be `batch`.
     pub(crate) batch_is_meant: bool,
     pub(crate) own_transaction: Option<bool>,
-    /// Where to report that it contradicts `batch`.
-    own_transaction_name: Option<Ident>,
+    pub(crate) mode: Option<Mode>,
+    pub(crate) on_dead_letter: Option<OnDeadLetter>,
+    pub(crate) not_before: Option<Place>,
     pub(crate) root: Option<Root>,
+    /// The names of the options with a usable value: where to report that one does not go with the others.
+    keys: Vec<Ident>,
 }
 
 impl Args {
@@ -53,13 +63,42 @@ impl Args {
         if args.batch.is_some() && args.own_transaction == Some(true) {
             diag.push(
                 Finding::new(
-                    &args.own_transaction_name,
+                    args.key("own_transaction"),
                     "`own_transaction` contradicts `batch(..)`: the messages of a batch share one transaction",
                 )
                 .help("remove `own_transaction`, or `batch(..)`"),
             );
         }
+        diag.extend(args.without_stored_mode(&read));
+        diag.extend(args.without_order(&read));
         args
+    }
+
+    fn key(&self, name: &str) -> Option<&Ident> {
+        self.keys.iter().find(|key| key.unraw() == name)
+    }
+
+    /// One finding, however many options need the mode; none if the mode itself has a mistake.
+    fn without_stored_mode(&self, read: &Given) -> Option<Finding> {
+        let key = self.key("on_dead_letter").or(self.key("not_before"))?;
+        let verb = match self.mode {
+            Some(Mode::Inline) => "write",
+            None if read.lacks("mode") => "add",
+            _ => return None,
+        };
+        let finding = Finding::new(key, format!("`{key}` has no effect on an inline handler"));
+        Some(finding.help(format!("{verb} `mode = \"stored\"`, or remove `{key}`")))
+    }
+
+    fn without_order(&self, read: &Given) -> Option<Finding> {
+        let key = self.key("on_dead_letter")?;
+        (self.mode == Some(Mode::Stored) && read.lacks("order_by")).then(|| {
+            Finding::new(
+                key,
+                "`on_dead_letter` has no effect without `order_by`: no message waits for another",
+            )
+            .help("add `order_by = \"payload:/account\"`, or remove `on_dead_letter`")
+        })
     }
 }
 
@@ -95,12 +134,13 @@ impl Target for Args {
             }
             "isolation" => self.isolation = Some(Isolation::read(option, value)?),
             "order_by" => self.order_by = Some(OrderBy::read(option, value)?),
-            "own_transaction" => {
-                self.own_transaction = Some(flag::read(option, value)?);
-                self.own_transaction_name = Some(key.clone());
-            }
+            "own_transaction" => self.own_transaction = Some(flag::read(option, value)?),
+            "mode" => self.mode = Some(Mode::read(option, value)?),
+            "on_dead_letter" => self.on_dead_letter = Some(OnDeadLetter::read(option, value)?),
+            "not_before" => self.not_before = Some(stored::not_before(option, value)?),
             _ => self.root = Some(Root::read(option, value)?),
         }
+        self.keys.push(key.clone());
         Ok(())
     }
 }

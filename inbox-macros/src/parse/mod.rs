@@ -13,5 +13,10 @@ mod values;
 pub(crate) use args::Args;
 pub(crate) use item::HandlerFn;
 pub(crate) use values::{
-    id::IdFrom, isolation::Isolation, order::OrderBy, place::Place, root::Root,
+    id::IdFrom,
+    isolation::Isolation,
+    order::OrderBy,
+    place::Place,
+    root::Root,
+    stored::{Mode, OnDeadLetter},
 };

@@ -27,14 +27,20 @@ const SHARING: &[&str] = &[
     "share_transactions",
 ];
 
+const CRON: &str = r#"source("nightly", Cron::new("settle", "0 2 * * *"))"#;
+
 /// Words that name a setting of the whole inbox, and the method of the builder that sets it.
-const OF_THE_BUILDER: [(&str, &str); 6] = [
+const OF_THE_BUILDER: [(&str, &str); 10] = [
     ("concurrency", "concurrency(4)"),
     ("workers", "concurrency(4)"),
     ("prefetch", "prefetch(8)"),
     ("state", "state(value)"),
     ("table", "tables(tables)"),
     ("tables", "tables(tables)"),
+    ("lease", "lease(duration)"),
+    ("keep_stored", "keep_stored(duration)"),
+    ("cron", CRON),
+    ("schedule", CRON),
 ];
 
 /// The option that an unknown word most likely stands for.

@@ -12,3 +12,4 @@ pub(super) mod number;
 pub(super) mod order;
 pub(super) mod place;
 pub(super) mod root;
+pub(super) mod stored;

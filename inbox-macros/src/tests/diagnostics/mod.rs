@@ -10,4 +10,5 @@ mod parameters;
 mod retry;
 mod shadow;
 mod signature;
+mod stored;
 mod values;

@@ -226,10 +226,6 @@ fn unknown_options_are_explained() {
                 ("unknown option `a-b`", OPTIONS, "a-b"),
             ],
         ),
-        (
-            r#"consumer = "x", mode = "stored""#,
-            &[("unknown option `mode`", OPTIONS, "mode")],
-        ),
     ]);
 }
 

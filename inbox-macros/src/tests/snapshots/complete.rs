@@ -2,7 +2,8 @@
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", longest = "5m"), isolation = "serializable",
-    order_by = "payload:/account", own_transaction = true, crate = crate::facade
+    order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
+    not_before = "header:x-due", crate = crate::facade
 )]
 #[cfg(unix)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
@@ -49,7 +50,10 @@ const _: () = {
                     )
                     .isolation(__inbox::__private::Isolation::Serializable)
                     .order_by(__inbox::__private::OrderBy::Payload("/account"))
-                    .own_transaction(true),
+                    .own_transaction(true)
+                    .mode(__inbox::__private::Mode::Stored)
+                    .on_dead_letter(__inbox::__private::OnDeadLetter::Continue)
+                    .not_before(__inbox::__private::NotBefore::Header("x-due")),
                 &[
                     <State<Rates> as __inbox::__private::FromDelivery>::requirements,
                     <Attempt<'_> as __inbox::__private::FromDelivery>::requirements,

@@ -1,7 +1,7 @@
 //! What can be wrong with handlers.
 
 use inbox_core::{
-    ConsumerName, HandlerSpec, IdFrom, Isolation, RetryDelays, broker_side_identifier,
+    ConsumerName, HandlerSpec, IdFrom, Isolation, OnDeadLetter, RetryDelays, broker_side_identifier,
 };
 
 use crate::model::{RetryPolicy, list, place};
@@ -46,6 +46,7 @@ pub(super) fn handlers(
                 "{place}: max_attempts = 0 would try no message; give 1 or more"
             ));
         }
+        problems.extend(without_effect(spec).map(|problem| format!("{place}: {problem}")));
         if !levels.contains(&spec.isolation) {
             problems.push(format!(
                 "{place} asks for isolation {}, which {database} does not have; remove `isolation`",
@@ -70,6 +71,18 @@ pub(super) fn handlers(
         }
     }
     problems
+}
+
+/// Options that need another one. The attribute refuses the same; this is for a spec that is written by hand.
+fn without_effect(spec: &HandlerSpec) -> impl Iterator<Item = &'static str> {
+    let keeps_order = spec.is_stored() && spec.order_by.is_some();
+    let on_dead_letter = (spec.on_dead_letter != OnDeadLetter::default() && !keeps_order).then_some(
+        "`on_dead_letter` has no effect without `.mode(Mode::Stored)` and `.order_by(..)`; give both, or remove it",
+    );
+    let not_before = (spec.not_before.is_some() && !spec.is_stored()).then_some(
+        "`not_before` has no effect on an inline handler; add `.mode(Mode::Stored)`, or remove it",
+    );
+    on_dead_letter.into_iter().chain(not_before)
 }
 
 /// Delays of a handler that make no sense by themselves, or with what the builder says where the handler does not.
@@ -119,6 +132,8 @@ fn meet(one: &[&str], other: &[&str]) -> bool {
 mod tests {
     use std::time::Duration;
 
+    use inbox_core::{Mode, NotBefore, OrderBy};
+
     use super::*;
 
     fn spec(consumer: &'static str) -> HandlerSpec {
@@ -155,6 +170,25 @@ mod tests {
         let found = problems_of(&[bad], &["orders"]).join("\n");
         for word in ["`oders`", "`orders`", "serializable", "x-delivery-count"] {
             assert!(found.contains(word), "{word}: {found}");
+        }
+    }
+
+    #[test]
+    fn options_without_effect_are_named() {
+        let due = spec("billing").not_before(NotBefore::Header("due"));
+        let goes_on = spec("billing").on_dead_letter(OnDeadLetter::Continue);
+        for (spec, named) in [
+            (due, Some("not_before")),
+            (due.mode(Mode::Stored), None),
+            (goes_on.mode(Mode::Stored), Some("on_dead_letter")),
+            (goes_on.order_by(OrderBy::Key), Some("on_dead_letter")),
+            (goes_on.order_by(OrderBy::Key).mode(Mode::Stored), None),
+        ] {
+            let found = problems_of(&[spec], &["orders"]).concat();
+            let option = found
+                .split_once("` has no effect")
+                .and_then(|(start, _)| start.rsplit('`').next());
+            assert_eq!(option, named, "{found}");
         }
     }
 

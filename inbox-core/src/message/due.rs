@@ -1,0 +1,152 @@
+//! Reads from an envelope the time at which it is due.
+
+use std::time::SystemTime;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::fmt::temporal::Pieces;
+
+use super::envelope::{Envelope, UnreadablePayload};
+use super::place::NotBefore;
+use super::pointer::Found;
+
+/// September 2001. A smaller number is a delay, or a date without its hyphens; taken for a time it would be due at once.
+const FEWEST_SECONDS: i64 = 1_000_000_000;
+
+/// Why the time at which a message is due cannot be read. The text names the place, and quotes nothing of the message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{from}` {problem}; send a time like `2026-12-24T02:00:00Z`, or whole seconds since 1970")]
+pub struct InvalidTime {
+    from: NotBefore,
+    problem: Problem,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum Problem {
+    #[error("is not a time")]
+    NoTime,
+    #[error("has no offset from UTC")]
+    NoOffset,
+    #[error("is too far in the future")]
+    TooLate,
+    #[error("is too large for seconds, and may be milliseconds")]
+    TooLarge,
+    #[error("is too small for a time, and may be a delay")]
+    TooSmall,
+    #[error("has several different values")]
+    Several,
+    #[error("cannot be read: {0}")]
+    Unreadable(#[from] UnreadablePayload),
+}
+
+impl Envelope {
+    /// The time before which this message must not be processed; `None` if the value is absent or null.
+    ///
+    /// A time is written as in RFC 3339 (`2026-12-24T03:00:00+01:00`), or as whole seconds since 1970, which is also what
+    /// an AMQP timestamp is. The values that serializers write for "not set", `0` and `0001-01-01T00:00:00Z`, are times in
+    /// the past. No result is earlier than 1970.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidTime`] for anything else: a time without an offset or after 30 December 9999, a number so large that it
+    /// must be milliseconds, or so small that it must be a delay.
+    pub fn not_before(&self, from: NotBefore) -> Result<Option<SystemTime>, InvalidTime> {
+        match from {
+            NotBefore::Header(name) => self.time_in_header(name),
+            NotBefore::Payload(pointer) => self.time_in_payload(pointer),
+        }
+        .map_err(|problem| InvalidTime { from, problem })
+    }
+
+    fn time_in_header(&self, name: &str) -> Result<Option<SystemTime>, Problem> {
+        let mut values = self.headers.get_all(name);
+        match values.next() {
+            None => Ok(None),
+            Some(first) if values.any(|other| other != first) => Err(Problem::Several),
+            Some(only) => parse(&String::from_utf8_lossy(only)).map(Some),
+        }
+    }
+
+    fn time_in_payload(&self, pointer: &str) -> Result<Option<SystemTime>, Problem> {
+        match self.find(pointer)? {
+            None | Some(Found::Null) => Ok(None),
+            Some(Found::Text(text)) => parse(&text).map(Some),
+            Some(Found::Several) => Err(Problem::Several),
+            Some(_) => Err(Problem::NoTime),
+        }
+    }
+}
+
+fn parse(text: &str) -> Result<SystemTime, Problem> {
+    let text = text.trim();
+    let time = match text.parse::<i64>() {
+        Ok(1..FEWEST_SECONDS) => return Err(Problem::TooSmall),
+        Ok(seconds) => Timestamp::from_second(seconds.max(0)).map_err(|_| Problem::TooLarge)?,
+        Err(_) => text.parse().map_err(|_| match Pieces::parse(text) {
+            Ok(pieces) if pieces.offset().is_none() => Problem::NoOffset,
+            Ok(pieces) if pieces.date().year() == DateTime::MAX.year() => Problem::TooLate,
+            _ => Problem::NoTime,
+        })?,
+    };
+    SystemTime::try_from(time.max(Timestamp::UNIX_EPOCH)).map_err(|_| Problem::TooLate)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    /// 2026-12-24T02:00:00Z in milliseconds.
+    const EVE: u64 = 1_798_077_600_000;
+
+    fn at(millis: u64) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_time_is_rfc_3339_or_seconds_and_nothing_is_guessed() {
+        for (text, expected) in [
+            ("2026-12-24T02:00:00Z", Ok(EVE)),
+            ("2026-12-24t03:00:00.25+01:00", Ok(EVE + 250)),
+            ("2026-12-23 21:00:00-05:00", Ok(EVE)),
+            (" 1798077600\n", Ok(EVE)),
+            ("0", Ok(0)),
+            ("-9223372036854775808", Ok(0)),
+            ("0001-01-01T00:00:00Z", Ok(0)),
+            ("1798077600000", Err(Problem::TooLarge)),
+            ("5000", Err(Problem::TooSmall)),
+            ("20261224", Err(Problem::TooSmall)),
+            ("2026-12-24T02:00:00", Err(Problem::NoOffset)),
+            ("2026-12-24", Err(Problem::NoOffset)),
+            ("9999-12-31T23:59:59-01:00", Err(Problem::TooLate)),
+            ("+010000-01-01T00:00:00Z", Err(Problem::NoTime)),
+            ("2026-02-30T02:00:00Z", Err(Problem::NoTime)),
+            ("", Err(Problem::NoTime)),
+        ] {
+            assert_eq!(parse(text), expected.map(at), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_absent_time_is_none_and_a_bad_one_names_its_place() {
+        use NotBefore::{Header, Payload};
+        let envelope = Envelope::new(r#"{"due": 1798077600, "never": null, "soon": true}"#)
+            .header("X-Due", "2026-12-24T02:00:00Z")
+            .header("twice", "1798077600")
+            .header("twice", "1798077601");
+        for from in [Header("x-due"), Payload("/due")] {
+            assert_eq!(envelope.not_before(from), Ok(Some(at(EVE))), "{from}");
+        }
+        for from in [Header("other"), Payload("/other"), Payload("/never")] {
+            assert_eq!(envelope.not_before(from), Ok(None), "{from}");
+        }
+        for (from, start) in [
+            (Header("twice"), "`header:twice` has several different"),
+            (Payload("/soon"), "`payload:/soon` is not a time; send"),
+        ] {
+            let error = envelope.not_before(from).unwrap_err().to_string();
+            assert!(error.starts_with(start), "{error}");
+        }
+    }
+}
