@@ -35,10 +35,11 @@ pub use broker::{
 #[doc(hidden)]
 pub use db::ClosedUnlessDone;
 pub use db::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect, Done,
-    ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection, Isolation,
-    Kept, Lease, LeaseTerms, LeasedMessage, MessageStore, MigrationError, PurgeBatch,
-    PurgePosition, Purged, Requisites, Retention, Severity, TransactionOptions, WaitingMessage,
+    Aggregate, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect,
+    Done, Ending, ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection,
+    Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, MigrationError, Poll, PurgeBatch,
+    PurgePosition, Purged, Received, Requisites, Retention, Severity, StoredRows,
+    TransactionOptions, Turn, WaitingMessage,
 };
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,

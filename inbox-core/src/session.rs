@@ -10,7 +10,8 @@ use crate::db::claim::{self, NextClaimed};
 use crate::db::driver::check_depth;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, PurgeBatch, Purged, TransactionOptions, WaitingMessage, attempts, commit,
+    InboxDatabase, LeaseTerms, LeasedMessage, PurgeBatch, Purged, StoredRows, TransactionOptions,
+    attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
@@ -306,7 +307,7 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(counted.all())
     }
 
-    /// Says in the open transaction whether a message that has failed may be [woken](crate::MessageStore::wake).
+    /// Says in the open transaction whether a message that has failed may be [woken](crate::StoredRows::wake).
     pub async fn set_wakeable(&mut self, key: ClaimKey<'_>, is_wakeable: bool) -> sqlx::Result<()> {
         attempts::set_wakeable::<Db>(self.tx.conn(), &self.layout.statements, key, is_wakeable)
             .await
@@ -355,20 +356,6 @@ impl<Db: InboxDatabase> Session<Db> {
         self.commit().await
     }
 
-    /// Parks a message for `delay`, in the open transaction.
-    pub async fn store_message(
-        &mut self,
-        message: &WaitingMessage<'_>,
-        delay: Duration,
-    ) -> sqlx::Result<()> {
-        Db::store_message(self.tx.conn(), &self.layout.statements, message, delay).await
-    }
-
-    /// The payload of the message that is parked under a key, read in the open transaction.
-    pub async fn waiting_payload(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Vec<u8>>> {
-        Db::waiting_payload(self.tx.conn(), &self.layout.statements, key).await
-    }
-
     /// Stores a dead letter in the open transaction.
     pub async fn store_dead_letter(
         &mut self,
@@ -376,6 +363,20 @@ impl<Db: InboxDatabase> Session<Db> {
         existing: ExistingEntry,
     ) -> sqlx::Result<()> {
         Db::store_dead_letter(self.tx.conn(), &self.layout.statements, letter, existing).await
+    }
+}
+
+/// Messages that wait in the database.
+impl<Db: InboxDatabase> Session<Db> {
+    /// Their table, in the open transaction.
+    pub fn messages(&mut self) -> StoredRows<'_, Db> {
+        StoredRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// Leases the messages that have been due longest, in a transaction of its own.
+    pub async fn lease(&mut self, terms: &LeaseTerms<'_>) -> sqlx::Result<Vec<LeasedMessage>> {
+        let (conn, statements, state) = self.parts();
+        Db::lease(conn, statements, state, terms).await
     }
 }
 

@@ -20,6 +20,7 @@ pub struct Tables {
     dead_letters: String,
     attempts: String,
     messages: String,
+    locks: String,
     migrations: String,
 }
 
@@ -31,6 +32,7 @@ impl Default for Tables {
             dead_letters: "inbox_dead_letters".to_owned(),
             attempts: "inbox_attempts".to_owned(),
             messages: "inbox_messages".to_owned(),
+            locks: "inbox_locks".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -68,10 +70,17 @@ impl Tables {
         self
     }
 
-    /// Names the table of messages that wait for their next attempt (default `inbox_messages`).
+    /// Names the table of stored and parked messages (default `inbox_messages`).
     #[must_use]
     pub fn messages(mut self, name: impl Into<String>) -> Self {
         self.messages = name.into();
+        self
+    }
+
+    /// Names the table whose rows serve as locks (default `inbox_locks`). Inboxes may share it.
+    #[must_use]
+    pub fn locks(mut self, name: impl Into<String>) -> Self {
+        self.locks = name.into();
         self
     }
 
@@ -106,10 +115,16 @@ impl Tables {
         &self.attempts
     }
 
-    /// The name of the table of messages that wait for their next attempt.
+    /// The name of the table of stored and parked messages.
     #[must_use]
     pub fn messages_name(&self) -> &str {
         &self.messages
+    }
+
+    /// The name of the table whose rows serve as locks.
+    #[must_use]
+    pub fn locks_name(&self) -> &str {
+        &self.locks
     }
 
     /// The name of the ledger of migrations.
@@ -156,12 +171,13 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 5] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 6] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
             ("table of attempts", self.attempts.as_str()),
             ("table of stored messages", self.messages.as_str()),
+            ("table of locks", self.locks.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

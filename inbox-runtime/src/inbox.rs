@@ -1,17 +1,18 @@
-//! Start and shutdown: a task for each source, one for the database as a source, one for each worker, one for the purge.
+//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, and the purge.
 
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 
 use inbox_core::InboxDatabase;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 
-use crate::model::{Context, Route};
+use crate::model::{Context, Job, Route};
 use crate::observe::Monitor;
 use crate::operate::{Purge, PurgePolicy};
-use crate::process::{hand_back, run_worker};
-use crate::receive::{BrokerReceiver, DatabaseReceiver};
+use crate::process::{hand_back, run_store, run_worker};
+use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 
 /// A configured inbox, checked and ready to run.
 pub struct Inbox<Db: InboxDatabase> {
@@ -19,6 +20,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) receivers: Vec<BrokerReceiver<Db>>,
     /// With every handler: for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
+    pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
     pub(crate) purge: Option<PurgePolicy>,
 }
 
@@ -75,8 +77,14 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let cx = &self.cx;
         let _when_it_panics = cx.stop.clone().drop_guard();
         let routes = self.receivers.iter().map(|receiver| &receiver.route);
-        let database = DatabaseReceiver::new(Arc::clone(cx), routes, &self.any_source);
-        let mut tasks = vec![tokio::spawn(database.run())];
+        let mut tasks = vec![
+            tokio::spawn(Leaser::new(Arc::clone(cx), routes, &self.any_source).run()),
+            tokio::spawn(Poller::new(Arc::clone(cx), self.any_source.handlers).run()),
+            tokio::spawn(run_store(Arc::clone(cx), self.arrivals)),
+        ];
+        if cx.settings.listen_notify {
+            tasks.push(tokio::spawn(listen(Arc::clone(cx))));
+        }
         for receiver in self.receivers {
             tasks.push(tokio::spawn(receiver.run(Arc::clone(cx))));
         }

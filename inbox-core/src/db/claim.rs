@@ -15,6 +15,9 @@ pub(super) const KEY_COLUMNS: &str = "message_id, consumer_name";
 /// The condition for the key that [`ClaimKey::query`] binds.
 pub(super) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
 
+/// The condition for a stored or parked message that is still to be tried.
+pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
+
 /// The columns that a claim fills.
 pub(super) const CLAIM_COLUMNS: &str =
     "message_id, consumer_name, message_type, correlation_id, payload_hash";
@@ -106,7 +109,7 @@ pub(super) fn history_columns(tables: &TableNames, by_key: &str) -> String {
         "(SELECT attempts FROM {attempts} WHERE {by_key}), \
          (SELECT starts FROM {attempts} WHERE {by_key}), \
          EXISTS (SELECT 1 FROM {dead_letters} WHERE {by_key} AND {is_blocking}), \
-         EXISTS (SELECT 1 FROM {messages} WHERE {by_key} AND status <> 'done')",
+         EXISTS (SELECT 1 FROM {messages} WHERE {by_key} AND {IS_OPEN})",
         attempts = tables.attempts,
         dead_letters = tables.dead_letters,
         messages = tables.messages,
@@ -263,7 +266,7 @@ impl Counted {
 pub enum Kept {
     /// As an open dead letter.
     Dead,
-    /// Parked for its next attempt.
+    /// Stored, or parked for its next attempt.
     Parked,
 }
 

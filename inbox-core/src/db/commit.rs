@@ -3,6 +3,7 @@
 use super::claim::{self, ClaimKey, Claiming, Claims, NextClaimed};
 use super::driver::{Driver, run};
 use super::isolation::Isolation;
+use super::stored::Lease;
 
 /// Undoes the work since the last [`savepoint`].
 pub(super) const ROLL_BACK_MESSAGE: &str = "ROLLBACK TO SAVEPOINT inbox_message";
@@ -63,6 +64,8 @@ pub(crate) async fn savepoint<Db: Driver>(
 pub struct Done<'a> {
     /// The claims that the transaction has won.
     pub keys: &'a [ClaimKey<'a>],
+    /// The stored messages among them, which it marks as done.
+    pub leases: &'a [Lease],
     /// Whether anything is counted against any of them.
     pub have_failures: bool,
     /// The level at which the transaction runs.
@@ -93,6 +96,8 @@ pub enum CommitOutcome {
     Uneven(usize),
     /// The answer was to something else that the handler had left unread. The claim tells what was committed.
     Garbled,
+    /// The lease of a stored message was lost; nothing is committed.
+    LeaseLost,
     /// The fence itself failed; nothing is committed.
     Unproven(sqlx::Error),
     /// A statement of our own failed after the fence; nothing is committed.

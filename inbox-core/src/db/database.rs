@@ -9,7 +9,9 @@ use super::inspect::{Inspection, Requisites};
 use super::isolation::Isolation;
 use super::migrate::MigrationError;
 use super::retention::Retention;
-use super::stored::MessageStore;
+use super::stored::lease::Leasing;
+use super::stored::notify::Notifying;
+use super::stored::order::Advancing;
 use crate::tables::Tables;
 
 /// A database that can hold an inbox.
@@ -21,7 +23,9 @@ use crate::tables::Tables;
     label = "not an inbox database",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)"
 )]
-pub trait InboxDatabase: Committing + MessageStore + DeadLetterStore + Retention {
+pub trait InboxDatabase:
+    Committing + Leasing + Advancing + Notifying + DeadLetterStore + Retention
+{
     /// How many workers may write at once, where the database itself is the limit.
     const MAX_CONCURRENCY: Option<usize>;
 

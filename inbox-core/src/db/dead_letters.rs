@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
+use super::claim::{BY_KEY, ClaimKey, IS_OPEN, is_blocking, storable};
 use super::dialect::{Dialect, TableNames};
 use super::driver::{Query, Row};
 use super::time::moment;
@@ -173,7 +173,7 @@ pub trait DeadLetterStore: Dialect {
             };
             // Asked first, because MySQL counts a row that an insert leaves alone as affected.
             let waiting = format!(
-                "SELECT id FROM {messages} WHERE {BY_KEY} AND status <> 'done' {}",
+                "SELECT id FROM {messages} WHERE {BY_KEY} AND {IS_OPEN} {}",
                 Self::FOR_UPDATE
             );
             if key.query::<Self>(waiting).optional(conn).await?.is_some() {

@@ -19,6 +19,12 @@ pub trait Dialect: Driver {
     /// What locks the rows of a SELECT.
     const FOR_UPDATE: &str = "FOR UPDATE";
 
+    /// The same, and passes over rows that are locked.
+    const SKIP_LOCKED: &str = "FOR UPDATE SKIP LOCKED";
+
+    /// Whether an UPDATE can select from its own table.
+    const UPDATES_FROM_ITSELF: bool = true;
+
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 
@@ -66,6 +72,7 @@ pub struct TableNames {
     pub(super) attempts: String,
     pub(super) dead_letters: String,
     pub(super) messages: String,
+    pub(super) locks: String,
 }
 
 impl TableNames {
@@ -76,6 +83,7 @@ impl TableNames {
             attempts: qualified(tables.attempts_name()),
             dead_letters: qualified(tables.dead_letters_name()),
             messages: qualified(tables.messages_name()),
+            locks: qualified(tables.locks_name()),
         }
     }
 }

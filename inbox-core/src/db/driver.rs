@@ -284,6 +284,16 @@ pub(super) async fn run<Db: Driver>(
     Answers::<Db>::to(conn, text).await.into_rows().map(drop)
 }
 
+/// Runs a text without parameters, and returns how many rows it changed.
+pub(super) async fn changed<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: String,
+) -> sqlx::Result<usize> {
+    let answers = Answers::<Db>::to(conn, text).await;
+    let rows = usize::try_from(answers.rows_affected).unwrap_or(usize::MAX);
+    answers.error.map_or(Ok(rows), Err)
+}
+
 /// Runs a text without parameters that returns one row.
 pub(super) async fn one_row<Db: Driver>(
     conn: &mut Db::Connection,

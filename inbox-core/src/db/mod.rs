@@ -10,7 +10,8 @@
 //! | `checkout` | any other connection: closed unless its work came to an end |
 //! | `claim` | claim messages, and look at the claims that exist |
 //! | `commit` | fence and commit a handler's transaction |
-//! | `attempts`, `stored`, `dead_letters` | failures: count, park, give up |
+//! | `attempts`, `dead_letters` | failures: count, give up |
+//! | `stored/` | messages that wait in the database: receipt, parking, order, leases |
 //! | `retention` | the purge |
 //! | `errors` | what an error code means |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
@@ -57,4 +58,7 @@ pub use isolation::Isolation;
 pub use migrate::MigrationError;
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
-pub use stored::{Lease, LeaseTerms, LeasedMessage, MessageStore, WaitingMessage};
+pub use stored::{
+    Aggregate, Ending, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received, StoredRows, Turn,
+    WaitingMessage,
+};

@@ -24,10 +24,14 @@ pub enum DeadLetterReason {
     Blocked,
     /// Another message under its id, with another payload, was processed. Its claim stays.
     Collision,
+    /// Its stored handler has `order_by`, and it has no such key. A replay runs it outside any order.
+    NoOrderingKey,
+    /// What its handler's `not_before` names is no time. A replay runs it at once.
+    InvalidTime,
 }
 
 impl DeadLetterReason {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 10] = [
         Self::InvalidId,
         Self::UnknownType,
         Self::Undecodable,
@@ -36,6 +40,8 @@ impl DeadLetterReason {
         Self::HandlerCommitted,
         Self::Blocked,
         Self::Collision,
+        Self::NoOrderingKey,
+        Self::InvalidTime,
     ];
 
     /// The word that is stored.
@@ -50,6 +56,8 @@ impl DeadLetterReason {
             Self::HandlerCommitted => "handler_committed",
             Self::Blocked => "blocked",
             Self::Collision => "collision",
+            Self::NoOrderingKey => "no_ordering_key",
+            Self::InvalidTime => "invalid_time",
         }
     }
 

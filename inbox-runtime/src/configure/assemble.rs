@@ -7,14 +7,14 @@ use std::time::Duration;
 use inbox_core::{
     Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
 };
-use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::model::{
-    Attempts, Context, Recovery, Registered, Route, Sharing, SharingLimits, UNROUTED_LANE,
-    listens_to,
+    Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
+    SharingLimits, UNROUTED_LANE, listens_to,
 };
 use crate::observe::{Clock, Counters, Monitor};
 use crate::receive::{BrokerReceiver, Demands};
@@ -35,13 +35,10 @@ pub(super) fn assemble<Db: InboxDatabase>(
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
-    let lease = config.lease();
     let consumers = config.consumers();
-    let limits = consumers.iter().map(|consumer| config.workers_of(consumer));
-    let queue = Queue::new(
-        concurrency.get(),
-        [concurrency.get()].into_iter().chain(limits),
-    );
+    let backlog = backlog(&config);
+    let queue = queue(&config, &backlog);
+    let (to_store, arrivals) = mpsc::unbounded_channel();
     let candidates = std::mem::take(&mut config.handlers).into_iter();
     let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
     let any_source = Route {
@@ -81,7 +78,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         settings: config.settings,
         concurrency,
         prefetch,
-        lease,
         state: config.state,
         pool: config.pool,
         begin: layout.begin_text(&TransactionOptions {
@@ -94,7 +90,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         delayed: Delayed::new(Arc::clone(&queue), stop.clone()),
         queue,
         exclusive: Exclusive::default(),
-        parked: Notify::new(),
+        to_store,
+        backlog,
         monitor: monitor(&any_source, &receivers, stop.clone()),
         clock,
         hook: config.hook,
@@ -105,8 +102,49 @@ pub(super) fn assemble<Db: InboxDatabase>(
         cx,
         receivers,
         any_source,
+        arrivals,
         purge: config.purge,
     })
+}
+
+fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
+    let lane = |consumer: &str| {
+        let specs = || config.specs().filter(|spec| spec.consumer == consumer);
+        let batch = specs().filter_map(|spec| Some(spec.batch?.max)).max();
+        LaneBacklog {
+            consumer: ConsumerName::new(consumer).ok(),
+            is_stored: specs().any(|spec| spec.is_stored()),
+            appetite: config
+                .workers_of(consumer)
+                .saturating_mul(batch.unwrap_or(1)),
+            is_due: Flag::default(),
+        }
+    };
+    Backlog::new(
+        [""].into_iter()
+            .chain(config.consumers())
+            .map(lane)
+            .collect(),
+    )
+}
+
+fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue<Job<Db>>> {
+    let (workers, lanes) = (config.concurrency(), &backlog.lanes);
+    let limits = config
+        .consumers()
+        .into_iter()
+        .map(|consumer| config.workers_of(consumer));
+    let queue = Queue::new(workers, [workers].into_iter().chain(limits));
+    // However many stored consumers are slow, they leave a worker to those that a broker waits for.
+    if workers > 1
+        && lanes
+            .iter()
+            .any(|lane| lane.consumer.is_some() && !lane.is_stored)
+    {
+        let stored = (0..lanes.len()).filter(|lane| lanes[*lane].is_stored);
+        queue.limit_together(stored.collect(), workers - 1);
+    }
+    queue
 }
 
 fn register<Db: InboxDatabase>(

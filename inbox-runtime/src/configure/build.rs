@@ -102,9 +102,10 @@ fn demands_on<Db: InboxDatabase>(
     name: &str,
     inspection: Option<&Inspection<Db>>,
 ) -> Demands {
+    // The broker waits for no stored handler.
     let handlers: Vec<_> = config
         .specs()
-        .filter(|spec| listens_to(spec, name))
+        .filter(|spec| listens_to(spec, name) && !spec.is_stored())
         .collect();
     let longest_timeout = handlers.iter().map(|spec| spec.timeout).max();
     let most_attempts = handlers
@@ -118,7 +119,8 @@ fn demands_on<Db: InboxDatabase>(
         needs: Needs::new(
             NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
             longest_timeout.unwrap_or_default(),
-            most_attempts.unwrap_or_default(),
+            // Until it is stored, a message must survive some crashes too.
+            most_attempts.unwrap_or(FEW_ATTEMPTS),
         ),
         handlers,
         retention: config.settings.retention,

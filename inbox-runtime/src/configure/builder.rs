@@ -16,7 +16,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// Starts the configuration of an inbox on the database of `pool`.
     ///
     /// The pool stays the application's: workers take a connection while they have messages and return it,
-    /// reset, when they idle or a tenth of its `max_lifetime` has passed. It must be large enough for the concurrency and one more.
+    /// reset, when they idle or a tenth of its `max_lifetime` has passed. It must be large enough for the concurrency and one
+    /// more, or three more with a stored handler.
     ///
     /// On PostgreSQL every message begins with the session as the pool made it: settings and role that a handler
     /// changed are reset to what the pool's connection options and `after_connect` had set. Settings with a dot in
@@ -110,9 +111,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     }
 
     /// How many of the workers one consumer may have at once, from 1 to the [concurrency](Self::concurrency). The
-    /// default is all but one if there are other consumers, so that a slow one does not stop them.
+    /// default is all but one if there are other consumers, so that a slow one does not stop them. Stored consumers
+    /// together leave one to the inline ones.
     ///
-    /// Consumers of one source still share its [prefetch](Self::prefetch), so none gets further ahead of the slowest.
+    /// Inline consumers of one source still share its [prefetch](Self::prefetch), so none gets further ahead of the slowest.
     pub fn consumer_concurrency(mut self, consumer: impl Into<String>, workers: usize) -> Self {
         self.config
             .consumer_concurrency
@@ -179,16 +181,26 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// For how long a message that waited in the database is in the hands of one worker (default: twice as long as the
-    /// longest handler, a claim and a commit may take, and half a minute more). When a process ends with such messages in
-    /// work, they are tried again after that time.
+    /// How long the messages that a process has taken from the database stay its own without a sign of life (default
+    /// 30 s, at least 1 s). Leases are renewed three times in that time, so a handler may take much longer. After a crash
+    /// the messages are tried again when it has passed.
     pub const fn lease(mut self, lease: Duration) -> Self {
-        self.config.lease = Some(lease);
+        self.config.settings.lease = lease;
         self
     }
 
-    /// How often the database is asked for parked and replayed messages that are due (default 1 s). A message that this
-    /// process itself parked is tried when it is due.
+    /// Lets processes tell each other at once of messages that they have [stored](crate::guide::stored_mode), with
+    /// PostgreSQL's LISTEN and NOTIFY. Give it to those that store and to those that process; polling goes on.
+    ///
+    /// It costs each process a connection beside its pool, and each commit that stores one notification. PostgreSQL
+    /// lets only one such commit finish at a time. Not behind a pooler in transaction mode.
+    pub const fn listen_notify(mut self) -> Self {
+        self.config.settings.listen_notify = true;
+        self
+    }
+
+    /// How often the database is asked for stored, parked and replayed messages that are due (default 1 s). A message
+    /// that this process itself stored or parked is tried when it is due.
     pub const fn poll_interval(mut self, interval: Duration) -> Self {
         self.config.settings.poll_interval = interval;
         self

@@ -33,7 +33,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) share_at_once: bool,
-    pub(super) lease: Option<Duration>,
     pub(super) purge: Option<PurgePolicy>,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
     pub(super) hook: StepHook,
@@ -65,7 +64,6 @@ impl<Db: InboxDatabase> Config<Db> {
             prefetch: None,
             messages_per_transaction: None,
             share_at_once: false,
-            lease: None,
             purge: Some(PurgePolicy::default()),
             redelivery_windows: Vec::new(),
             hook: StepHook::default(),
@@ -122,17 +120,6 @@ impl<Db: InboxDatabase> Config<Db> {
             unordered: self.messages_per_transaction.unwrap_or(unordered),
             at_first: if self.share_at_once { ordered } else { 1 },
         }
-    }
-
-    /// By default twice what a transaction may take, and half a minute.
-    pub(super) fn lease(&self) -> Duration {
-        self.lease.unwrap_or_else(|| {
-            self.longest_timeout()
-                .saturating_add(self.settings.claim_timeout)
-                .saturating_add(self.settings.commit_timeout)
-                .saturating_mul(2)
-                .saturating_add(Duration::from_secs(30))
-        })
     }
 
     pub(super) fn scope_of(&self, source: &str) -> Option<String> {

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, StateMap};
 use sqlx::Pool;
-use tokio::sync::Notify;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::sync::CancellationToken;
 
+use super::backlog::Backlog;
 use super::job::Job;
 use super::settings::Settings;
 use crate::observe::{Clock, Monitor, StepHook};
-use crate::wait::{Delayed, Exclusive, InFlight, Queue};
+use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
 
 /// What is processed exactly once.
 pub(crate) type Identity = (ConsumerName, MessageId);
@@ -21,7 +22,6 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) settings: Settings,
     pub(crate) concurrency: NonZeroUsize,
     pub(crate) prefetch: NonZeroUsize,
-    pub(crate) lease: Duration,
     pub(crate) state: StateMap,
 
     pub(crate) pool: Pool<Db>,
@@ -33,8 +33,9 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) in_flight: Arc<InFlight<Identity, Job<Db>>>,
     pub(crate) delayed: Delayed<Job<Db>>,
     pub(crate) exclusive: Exclusive,
-    /// A message was parked.
-    pub(crate) parked: Notify,
+    /// To the task that stores messages. The prefetch of their sources is its bound.
+    pub(crate) to_store: UnboundedSender<Job<Db>>,
+    pub(crate) backlog: Backlog,
 
     pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
@@ -47,6 +48,24 @@ pub(crate) struct Context<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Context<Db> {
+    /// Sends a job to whoever works on it next.
+    pub(crate) fn submit(&self, job: Job<Db>) {
+        if !job.is_to_be_stored() {
+            self.queue.push(job);
+        } else if let Err(after_the_shutdown) = self.to_store.send(job) {
+            self.queue.push(after_the_shutdown.0);
+        }
+    }
+
+    /// Where the database has one writer, waits until no handler runs. SQLite's own lock is not fair: a busy worker
+    /// would take it again and again.
+    pub(crate) async fn turn_to_write(&self) -> Option<Permit> {
+        match Db::MAX_CONCURRENCY {
+            Some(1) => Some(self.exclusive.exclusive().await),
+            _ => None,
+        }
+    }
+
     /// Waits for `future`; `None` when the shutdown comes first.
     pub(crate) async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {

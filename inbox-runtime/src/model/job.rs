@@ -62,12 +62,12 @@ impl<Db: InboxDatabase> Job<Db> {
             ordering_key: handler
                 .as_ref()
                 .ok()
-                .and_then(|handler| route.ordering_key(&envelope, handler)),
+                .and_then(|handler| route.ordering_key(&envelope, handler))
+                .map(|key| OrderingKey::of(&key)),
             group_limit: receipt.is_redelivered.then_some(1),
             failing_since: receipt
-                .stored
-                .as_ref()
-                .and_then(|stored| receipt.at.checked_sub(stored.waited)),
+                .waited()
+                .and_then(|waited| receipt.at.checked_sub(waited)),
             envelope,
             route,
             receipt,
@@ -175,13 +175,19 @@ impl<Db: InboxDatabase> Job<Db> {
         self.has_open_start || self.in_doubt.is_some() || self.park_until.is_some()
     }
 
+    /// Whether it is for a stored handler, and not in the database yet.
+    pub(crate) fn is_to_be_stored(&self) -> bool {
+        matches!(&self.handler, Ok(handler) if handler.spec.is_stored())
+            && self.receipt.stored_for().is_none()
+    }
+
     /// Whether it has no past.
     pub(crate) const fn is_fresh(&self) -> bool {
         self.group_limit.is_none()
     }
 
     pub(crate) fn id(&self, from: IdFrom) -> Result<MessageId, IdProblem> {
-        match &self.receipt.stored {
+        match self.receipt.stored.as_deref() {
             Some(Stored { id: Some(id), .. }) => Ok(id.clone()),
             _ => self.route.id_of(&self.envelope, from),
         }

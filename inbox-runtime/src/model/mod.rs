@@ -1,6 +1,7 @@
 //! The things that the stages pass to each other and share. Data, no tasks.
 
 mod attempts;
+mod backlog;
 mod context;
 mod handler;
 mod job;
@@ -14,6 +15,7 @@ mod sharing;
 mod wording;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS, Spent};
+pub(crate) use backlog::{Backlog, Flag, LaneBacklog};
 pub(crate) use context::{Context, Identity};
 pub(crate) use handler::{Registered, listens_to};
 pub(crate) use job::{Job, Status, UNROUTED_LANE};

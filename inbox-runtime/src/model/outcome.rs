@@ -13,6 +13,8 @@ pub(crate) enum Finished {
     DeadLetter,
     /// It waits in the database for its next attempt.
     Parked,
+    /// It waits in the database for its stored handler.
+    Stored,
 }
 
 /// Why a message is tried again. Only `Failed` can have cost it an attempt.
@@ -26,7 +28,7 @@ pub(crate) enum Retry {
     LostConnection,
     /// It was refused like all before it: kept in hand until one succeeds.
     Paused,
-    /// Another process works on a copy.
+    /// Another process works on a copy, or has taken over the lease.
     InProgressElsewhere,
     /// The database or the configuration failed: after this delay, or the usual back-off.
     Infrastructure(Option<Duration>),

@@ -1,10 +1,10 @@
 //! A delivery from its receipt until it is settled. The jobs of its consumers share it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_core::{MessageId, Settle, SettleToken, Verdict};
+use inbox_core::{Aggregate, Lease, MessageId, Settle, SettleToken, Verdict};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) struct Receipt {
@@ -14,7 +14,7 @@ pub(crate) struct Receipt {
     /// Its place in the prefetch.
     pub(crate) slot: OwnedSemaphorePermit,
     /// `None` for what a broker delivered.
-    pub(crate) stored: Option<Stored>,
+    pub(crate) stored: Option<Arc<Stored>>,
     /// Whether an attempt may have begun before, and may have killed its process.
     pub(crate) is_redelivered: bool,
     /// As far as the broker tells.
@@ -27,6 +27,16 @@ impl Receipt {
     /// The consumer for which the message waited in the database.
     pub(crate) fn stored_for(&self) -> Option<&str> {
         self.stored.as_ref()?.consumer.as_deref()
+    }
+
+    /// The row of a stored message. Whatever is written about such a message is guarded by its lease.
+    pub(crate) fn kept_row(&self) -> Option<&Stored> {
+        self.stored.as_deref().filter(|stored| stored.is_kept)
+    }
+
+    /// For how long it has waited in the database after an earlier try.
+    pub(crate) fn waited(&self) -> Option<Duration> {
+        self.stored.as_ref()?.waited
     }
 
     /// Ends one job's part. The last one gets the receipt, and the verdict for all: an ack only if each said so.
@@ -51,8 +61,16 @@ pub(crate) struct Stored {
     pub(crate) consumer: Option<String>,
     /// The id under which that consumer claims it, whatever the configuration says by now.
     pub(crate) id: Option<MessageId>,
-    /// Since it was first parked, or replayed.
-    pub(crate) waited: Duration,
+    pub(crate) lease: Lease,
+    /// Whether the row stays when the message is finished, as in stored mode. A parked one is deleted.
+    pub(crate) is_kept: bool,
+    /// Whether its handler's transaction has marked it as done, so that the ack need not.
+    pub(crate) is_done: AtomicBool,
+    /// The aggregate whose head it is.
+    pub(crate) aggregate: Option<Aggregate>,
+    pub(crate) lost_leases: u32,
+    /// Since it was last parked, released or replayed.
+    pub(crate) waited: Option<Duration>,
     /// Why the row is no message any more.
     pub(crate) unreadable: Option<String>,
 }

@@ -1,5 +1,6 @@
 //! A source as the stages see it, with the handlers that listen to it.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -9,7 +10,6 @@ use inbox_core::{
 
 use super::handler::Registered;
 use crate::observe::Counters;
-use crate::wait::OrderingKey;
 
 pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) source: String,
@@ -39,14 +39,13 @@ impl<Db: InboxDatabase> Route<Db> {
         }
     }
 
-    pub(super) fn ordering_key(
+    pub(crate) fn ordering_key<'e>(
         &self,
-        envelope: &Envelope,
+        envelope: &'e Envelope,
         handler: &Registered<Db>,
-    ) -> Option<OrderingKey> {
+    ) -> Option<Cow<'e, str>> {
         let by_source = self.capabilities.orders_by_key.then_some(OrderBy::Key);
-        let key = envelope.ordering_key(handler.spec.order_by.or(by_source)?)?;
-        Some(OrderingKey::of(&key))
+        envelope.ordering_key(handler.spec.order_by.or(by_source)?)
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {

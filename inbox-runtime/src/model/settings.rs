@@ -13,6 +13,8 @@ pub(crate) struct Settings {
     pub(crate) commit_timeout: Duration,
     pub(crate) grace: Duration,
     pub(crate) longest_delay_in_memory: Duration,
+    pub(crate) lease: Duration,
+    pub(crate) listen_notify: bool,
     pub(crate) poll_interval: Duration,
     pub(crate) retention: Duration,
     pub(crate) retry: RetryPolicy,
@@ -29,6 +31,8 @@ impl Default for Settings {
             commit_timeout: Duration::from_secs(30),
             grace: Duration::from_secs(25),
             longest_delay_in_memory: Duration::from_secs(1),
+            lease: Duration::from_secs(30),
+            listen_notify: false,
             poll_interval: Duration::from_secs(1),
             // With its defaults Kafka keeps a record for up to 14 days.
             retention: Duration::from_secs(15 * 24 * 60 * 60),

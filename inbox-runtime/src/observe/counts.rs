@@ -23,13 +23,15 @@ pub struct Counts {
     pub duplicates: u64,
     /// Kept as a dead letter.
     pub dead_letters: u64,
+    /// Stored for a handler with `mode = "stored"`, and acked. Its outcome is counted by whoever processes it.
+    pub stored: u64,
     /// Parked in the database for its next attempt, or found parked.
     pub parked: u64,
     /// A failure of its handler that was counted against it. The only class that leads to dead letters.
     pub failures: u64,
     /// A conflict in the database, tried again within the process. Counts nothing against the message.
     pub conflicts: u64,
-    /// A copy of it was in work elsewhere. Counts nothing against the message.
+    /// A copy of it was in work elsewhere, or its lease was lost. Counts nothing against the message.
     pub in_progress_elsewhere: u64,
     /// The database or the configuration failed. Counts nothing against the message.
     pub infrastructure: u64,
@@ -37,7 +39,7 @@ pub struct Counts {
     pub unknown_commits: u64,
     /// Another payload came under an id that was processed or parked already.
     pub collisions: u64,
-    /// The database did not take it as a dead letter or to be parked. It stays unacked, and that is tried again.
+    /// The database did not take it as a dead letter, to be stored or to be parked. It stays unacked, and that is tried again.
     pub not_stored: u64,
 }
 
@@ -53,6 +55,7 @@ impl Counts {
             processed: sum(Event::Processed),
             duplicates: sum(Event::Duplicate),
             dead_letters: sum(Event::DeadLetter),
+            stored: sum(Event::Stored),
             parked: sum(Event::Parked),
             failures: sum(Event::Failure),
             conflicts: sum(Event::Conflict),
@@ -71,6 +74,7 @@ pub(crate) enum Event {
     Processed,
     Duplicate,
     DeadLetter,
+    Stored,
     Parked,
     Failure,
     Conflict,

@@ -19,10 +19,16 @@ pub enum Step {
     AfterCommit,
     /// 6: every consumer of the delivery is done; the broker does not know yet.
     BeforeAck,
+    /// Stored mode, before 1: the message is inserted, and COMMIT is sent next.
+    BeforeStore,
+    /// Stored mode, before 1: the message is durable; the broker does not know yet.
+    AfterStore,
+    /// Before 1, for a message from the database: this process has its lease.
+    AfterLease,
 }
 
 impl Step {
-    /// Every step, in the order of the path.
+    /// The steps of every message, in the order of the path.
     pub const ALL: [Self; 6] = [
         Self::BeforeClaim,
         Self::AfterClaim,

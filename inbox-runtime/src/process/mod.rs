@@ -3,7 +3,9 @@
 mod path;
 mod recover;
 mod steps;
+mod store;
 mod worker;
 
 pub(crate) use path::run_worker;
+pub(crate) use store::run_store;
 pub(crate) use worker::hand_back;

@@ -3,10 +3,9 @@
 mod broker;
 mod database;
 mod demands;
-mod leases;
 mod prefetch;
 mod routing;
 
 pub(crate) use broker::BrokerReceiver;
-pub(crate) use database::DatabaseReceiver;
+pub(crate) use database::{Leaser, Poller, listen};
 pub(crate) use demands::{Demands, Storable};

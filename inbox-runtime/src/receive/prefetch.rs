@@ -22,10 +22,6 @@ impl Prefetch {
         Arc::clone(&self.slots).acquire_owned().await.ok()
     }
 
-    pub(super) fn free(&self) -> usize {
-        self.slots.available_permits()
-    }
-
     pub(super) async fn all_settled(&self) {
         let _all = self.slots.acquire_many(self.size).await;
     }

@@ -22,9 +22,9 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     delivery: Delivery,
     settle: Arc<dyn Settle>,
     slot: OwnedSemaphorePermit,
-    stored: Option<Stored>,
+    stored: Option<Arc<Stored>>,
 ) {
-    let handlers = handlers(route, &delivery.envelope, stored.as_ref());
+    let handlers = handlers(route, &delivery.envelope, stored.as_deref());
     let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
     let receipt = Arc::new(Receipt {
         at: Instant::now(),
@@ -44,7 +44,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
         // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
         Ok(handlers) => {
             for (parts, handler) in repeat_n(parts, handlers.len()).zip(handlers) {
-                cx.queue.push(job(parts, Ok(handler)));
+                cx.submit(job(parts, Ok(handler)));
             }
         }
         Err(Unrouted::Refused(why)) => cx.queue.push(job(parts, Err(why))),

@@ -21,6 +21,8 @@ struct State<T> {
     /// For each lane, how many workers may serve it, and how many do.
     limits: Vec<usize>,
     busy: Vec<usize>,
+    /// Lanes that also have a limit together, and that limit.
+    joint: (Vec<usize>, usize),
     /// For each worker, the lane that it serves: from taking an item until it asks for the next.
     serves: Vec<Option<usize>>,
     /// The lane that comes first among equals.
@@ -36,12 +38,18 @@ impl<T: Ordered> Queue<T> {
                 lanes: limits.iter().map(|_| Lane::new(workers)).collect(),
                 busy: vec![0; limits.len()],
                 limits,
+                joint: (Vec::new(), workers),
                 serves: vec![None; workers],
                 turn: 0,
             }),
             news: Notify::new(),
             more: Notify::new(),
         })
+    }
+
+    /// Lets no more than `workers` serve these lanes together.
+    pub(crate) fn limit_together(&self, lanes: Vec<usize>, workers: usize) {
+        self.lock().joint = (lanes, workers);
     }
 
     pub(crate) fn push(&self, item: T) {
@@ -184,7 +192,9 @@ impl<T: Ordered> State<T> {
     }
 
     fn has_room(&self, lane: usize) -> bool {
-        self.busy[lane] < self.limits[lane]
+        let (lanes, limit) = &self.joint;
+        let together = || lanes.iter().map(|lane| self.busy[*lane]).sum::<usize>();
+        self.busy[lane] < self.limits[lane] && (!lanes.contains(&lane) || together() < *limit)
     }
 }
 
@@ -195,6 +205,14 @@ pub(crate) struct Taken<T: Ordered> {
 }
 
 impl<T: Ordered> Taken<T> {
+    /// An item that did not come from the queue, and so owns no key.
+    pub(crate) const fn unowned(item: T) -> Self {
+        Self {
+            item,
+            ownership: None,
+        }
+    }
+
     /// The item alone: what has the same ordering key goes on without it.
     pub(crate) fn release(self) -> T {
         self.item

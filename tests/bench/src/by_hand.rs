@@ -193,6 +193,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
                     book!(order, id, tx);
                     let done = Done {
                         keys: &[key],
+                        leases: &[],
                         have_failures: false,
                         isolation: Isolation::ReadCommitted,
                         is_durable: true,

@@ -249,6 +249,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         book(order, &id, tx).await.unwrap();
         let done = Done {
             keys: &[key],
+            leases: &[],
             have_failures: false,
             isolation: Isolation::ReadCommitted,
             is_durable: true,

@@ -10,6 +10,7 @@ use crate::db::claim::{ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, Committing, Done};
 use crate::db::dialect::list;
 use crate::db::driver::{Answers, run, uneven_depth};
+use crate::db::stored::{Ending, StoredRows};
 
 impl Committing for MySql {
     async fn fence_and_commit(
@@ -25,6 +26,14 @@ impl Committing for MySql {
         };
         if let Err(outcome) = fence(conn, statements, xid, done.keys).await {
             return (outcome, None);
+        }
+        match StoredRows::<Self>::new(conn, statements)
+            .end(done.leases, Ending::Done)
+            .await
+        {
+            Ok(true) => {}
+            Ok(false) => return (CommitOutcome::LeaseLost, None),
+            Err(error) => return (CommitOutcome::Failed(error), None),
         }
         for key in done.keys_with_failures() {
             if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {

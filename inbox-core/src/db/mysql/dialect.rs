@@ -19,6 +19,7 @@ impl Dialect for MySql {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "UTC_TIMESTAMP(6)";
+    const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
 
     fn table_names(statements: &Statements) -> &TableNames {

@@ -15,6 +15,7 @@ const FILES: Files = [
     include_str!("../../../migrations/mysql/0001_inbox.sql"),
     include_str!("../../../migrations/mysql/0002_messages.sql"),
     include_str!("../../../migrations/mysql/0003_waking.sql"),
+    include_str!("../../../migrations/mysql/0004_stored.sql"),
 ];
 
 /// How many seconds a migration waits for another one.
@@ -62,7 +63,7 @@ async fn migrate_locked(
     migrator.set_locking(false);
     loop {
         match migrator.run_direct(None, &mut *conn, false).await {
-            // MySQL has no ADD COLUMN IF NOT EXISTS. Such a migration has nothing else, so it was done.
+            // MySQL has no ADD COLUMN IF NOT EXISTS. Such a statement ends its migration, so that was done.
             Err(MigrateError::ExecuteMigration(error, version))
                 if number(&error) == Some(ER_DUP_FIELDNAME) =>
             {

@@ -40,6 +40,7 @@ impl Committing for Postgres {
         let ctids = std::mem::take(&mut state.ctids);
         let mut pipeline = Pipeline::new(statements, state);
         let fence = push_fence(&mut pipeline, done, &ctids);
+        push_done(&mut pipeline, done);
         push_forget_failures(&mut pipeline, done, &ctids);
         if !done.is_durable {
             pipeline.push("SET LOCAL synchronous_commit = off");
@@ -140,6 +141,14 @@ fn push_fence(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) -> usiz
     }
 }
 
+fn push_done(pipeline: &mut Pipeline<'_>, done: &Done<'_>) {
+    if !done.leases.is_empty() {
+        let rows = plain_array(done.leases.iter().map(|lease| lease.row));
+        let tokens = plain_array(done.leases.iter());
+        pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
+    }
+}
+
 fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) {
     let has_old_snapshot = done.isolation != Isolation::ReadCommitted;
     if !has_old_snapshot && !done.have_failures {
@@ -180,6 +189,7 @@ fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {
 fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
     match sqlstate(&error) {
         None => CommitOutcome::Unknown(error),
+        Some(DIVISION_BY_ZERO) => CommitOutcome::LeaseLost,
         // The claim could be written, so it was the handler that set READ ONLY or a statement timeout.
         Some(READ_ONLY_TRANSACTION | QUERY_CANCELED) => CommitOutcome::Unproven(error),
         Some(SERIALIZATION_FAILURE) => CommitOutcome::Refused(error),

@@ -51,7 +51,10 @@ pub(super) async fn inspect(
             idle_limit: settings.idle_limit,
             behind_pooler: requisites.behind_pooler,
         },
-        largest_payload: ((1 << 30) - BESIDE_PAYLOAD, "the largest value of a column"),
+        largest_payload: (
+            (1 << 29) - BESIDE_PAYLOAD,
+            "the largest value that can be read as text",
+        ),
     })
 }
 

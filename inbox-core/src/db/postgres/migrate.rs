@@ -9,6 +9,7 @@ const FILES: Files = [
     include_str!("../../../migrations/postgres/0001_inbox.sql"),
     include_str!("../../../migrations/postgres/0002_messages.sql"),
     include_str!("../../../migrations/postgres/0003_waking.sql"),
+    include_str!("../../../migrations/postgres/0004_stored.sql"),
 ];
 
 pub(super) async fn migrate(

@@ -7,10 +7,14 @@
 //! - One message has statements of its own, which are cheaper than those for arrays.
 //! - An array is written `(SELECT $1)`: a planner that sees its length plans anew each time.
 
+use sqlx::Postgres;
+
 use super::dialect::{READ_ONLY, Setting, Statements};
 use super::literals::text;
-use crate::db::claim::{CLAIM_COLUMNS, KEY_COLUMNS, is_blocking};
+use crate::db::claim::{CLAIM_COLUMNS, IS_OPEN, KEY_COLUMNS, is_blocking};
 use crate::db::dialect::list;
+use crate::db::stored::lease::{leased_by, select_due};
+use crate::db::stored::{Ending, LeasedMessage};
 
 /// Identifies the transaction that wrote a claim: its id, and its time, because ids are reused after a crash.
 pub(super) const MARK: &str = "xmin, '-', encode(timestamptz_send(received_at), 'hex')";
@@ -33,6 +37,8 @@ pub(super) enum Prepared {
     Existing,
     Fence,
     FenceMany,
+    Lease,
+    Done,
 }
 
 impl Prepared {
@@ -45,6 +51,8 @@ impl Prepared {
             Self::Existing => "inbox_existing",
             Self::Fence => "inbox_fence",
             Self::FenceMany => "inbox_fence_many",
+            Self::Lease => "inbox_lease",
+            Self::Done => "inbox_done",
         }
     }
 
@@ -63,6 +71,8 @@ impl Prepared {
                 "count(*) = cardinality($1)",
                 "ANY (ARRAY (SELECT unnest($1)))",
             ),
+            Self::Lease => lease(statements),
+            Self::Done => done(statements),
         }
     }
 }
@@ -104,7 +114,7 @@ fn history(statements: &Statements, id_type: &str, ids: &str) -> String {
         "({id_type}, text) AS \
          SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts} WHERE {by_key} \
          UNION ALL SELECT 'dead / ' || message_id FROM {dead_letters} WHERE {by_key} AND {is_blocking} \
-         UNION ALL SELECT 'parked / ' || message_id FROM {messages} WHERE {by_key} AND status <> 'done'",
+         UNION ALL SELECT 'parked / ' || message_id FROM {messages} WHERE {by_key} AND {IS_OPEN} AND {NO_TABLE_SCAN}",
         attempts = statements.tables.attempts,
         dead_letters = statements.tables.dead_letters,
         messages = statements.tables.messages,
@@ -138,6 +148,30 @@ fn fence(statements: &Statements, ctid_type: &str, are_all: &str, ctids: &str) -
         processed = statements.tables.processed,
         durability = text(&*statements.synchronous_commit),
         read_only = set_config(READ_ONLY),
+    )
+}
+
+/// Returns the columns of each message that it has leased. Texts go as bytes, which is how shared code reads them.
+fn lease(statements: &Statements) -> String {
+    let messages = &statements.tables.messages;
+    format!(
+        "(text, bigint, text, text, bigint) AS \
+         UPDATE {messages} SET {leased} WHERE id = ANY (ARRAY ({due})) RETURNING {columns}",
+        leased = leased_by::<Postgres>("$3", "$4", "$5"),
+        due = select_due::<Postgres>("id", messages),
+        columns = LeasedMessage::columns::<Postgres>(|text| format!("convert_to({text}, 'UTF8')")),
+    )
+}
+
+/// Marks stored messages as done, and returns no row. Like the fence it divides by zero, if a lease was lost.
+fn done(statements: &Statements) -> String {
+    format!(
+        "(bigint[], text[]) AS WITH ended AS ( \
+             UPDATE {messages} SET {changes} WHERE id = ANY ((SELECT $1)::bigint[]) \
+             AND claim_token = ANY ((SELECT $2)::text[]) AND {NO_TABLE_SCAN} RETURNING 1) \
+         SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0",
+        messages = statements.tables.messages,
+        changes = Ending::Done.changes::<Postgres>(),
     )
 }
 

@@ -1,53 +1,103 @@
-//! Leases and removes waiting messages on PostgreSQL, many in one statement.
+//! Stored messages on PostgreSQL: a lease is one round trip, and so is the search for many heads.
 
-use sqlx::{PgConnection, Postgres};
+use sha2::{Digest as _, Sha256};
+use sqlx::postgres::{PgListener, PgPoolOptions};
+use sqlx::{PgConnection, PgPool, Postgres};
 
 use super::dialect::Statements;
-use crate::db::driver::Query;
-use crate::db::stored::{Lease, LeaseTerms, LeasedMessage, Leasing, MessageStore, autocommit};
+use super::literals::{text, texts};
+use super::pipeline::State;
+use super::prepared::Prepared;
+use super::session::{between_transactions, push_begin};
+use crate::db::dialect::Hex;
+use crate::db::driver::{Answers, run};
+use crate::db::stored::lease::{Leasing, Nonce};
+use crate::db::stored::notify::Notifying;
+use crate::db::stored::order::{Advancing, first_in_line};
+use crate::db::stored::{LeaseTerms, LeasedMessage, StoredRows};
 
-impl MessageStore for Postgres {
+const LEASE_SETTINGS: [&str; 7] = [
+    // The statistics of a queue are always stale, so the plan must not depend on them.
+    "SET LOCAL enable_seqscan = off",
+    "SET LOCAL enable_bitmapscan = off",
+    "SET LOCAL enable_sort = off",
+    "SET LOCAL jit = off",
+    "SET LOCAL plan_cache_mode = force_generic_plan",
+    // If a crash takes the lease back, its token fits nothing any more.
+    "SET LOCAL synchronous_commit = off",
+    "SET LOCAL bytea_output = hex",
+];
+
+impl Leasing for Postgres {
     async fn lease(
         conn: &mut PgConnection,
         statements: &Statements,
+        state: &mut State,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
-        let messages = &statements.tables.messages;
-        let leasing = Leasing::new::<Self>(messages, terms);
-        let update = format!(
-            "WITH expired AS ({expired} FOR UPDATE SKIP LOCKED), \
-                  due AS ({due} FOR UPDATE SKIP LOCKED), \
-                  chosen (chosen_id, is_taken_over) AS \
-                      (SELECT id, 1 FROM expired UNION ALL SELECT id, 0 FROM due LIMIT $2) \
-             UPDATE {messages} AS waiting SET {set_leased} FROM chosen WHERE id = chosen_id \
-             RETURNING {columns}, is_taken_over",
-            expired = leasing.expired,
-            due = leasing.due,
-            set_leased = leasing.set_leased,
-            columns = leasing.columns,
+        let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
+        let (most, duration) = (terms.most, terms.duration.as_micros());
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        push_begin(&mut pipeline, terms.begin, statements.worker_settings);
+        pipeline.extend(LEASE_SETTINGS);
+        pipeline.execute(
+            Prepared::Lease,
+            format_args!("{consumer},{most},{worker},'{nonce}',{duration}"),
         );
-        let token = Leasing::new_token();
-        let rows = autocommit::<Self>(conn, statements, leasing.query(update, &token, 0)).await?;
+        pipeline.push("COMMIT");
+        let rows = pipeline.run(conn).await?;
+        (state.is_open, state.is_clean) = (false, true);
         rows.iter()
-            .map(|row| Leasing::read(row, row.flag(8)?))
+            .map(|row| LeasedMessage::read(row, nonce))
             .collect()
     }
+}
 
-    async fn remove(
-        conn: &mut PgConnection,
+impl Advancing for Postgres {
+    async fn next_heads(
+        rows: &mut StoredRows<'_, Self>,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<Vec<i64>> {
+        let select = format!(
+            "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = 'waiting'",
+            keys = texts(keys.iter().copied().map(Some)),
+            first = first_in_line(rows.table, &text(consumer).to_string(), "asked.key"),
+        );
+        let heads = Answers::<Self>::to(rows.conn, select).await.into_rows()?;
+        heads.iter().map(|head| head.integer(0)).collect()
+    }
+}
+
+impl Notifying for Postgres {
+    const HAS_NOTIFY: bool = true;
+
+    async fn notify(rows: StoredRows<'_, Self>, consumer: &str) -> sqlx::Result<()> {
+        let notify = format!("NOTIFY {}, {}", channel(rows.statements), text(consumer));
+        run::<Self>(rows.conn, notify).await
+    }
+
+    async fn listen(
+        pool: &PgPool,
         statements: &Statements,
-        leases: &[Lease],
+        mut heard: impl FnMut(Option<&str>) + Send,
     ) -> sqlx::Result<()> {
-        let ids: Vec<_> = leases.iter().map(|lease| lease.row.to_string()).collect();
-        let tokens: Vec<_> = leases.iter().map(|lease| &*lease.token).collect();
-        let (ids, tokens) = (ids.join(","), tokens.join(","));
-        let delete = Query::<Self>::new(format!(
-            "DELETE FROM {} AS waiting \
-             USING unnest(string_to_array($1, ',')::bigint[], string_to_array($2, ',')) AS done (id, token) \
-             WHERE waiting.id = done.id AND claim_token = done.token",
-            statements.tables.messages
-        ));
-        autocommit(conn, statements, delete.text(&*ids).text(&*tokens)).await?;
+        let own = PgPoolOptions::new().connect_lazy_with((*pool.connect_options()).clone());
+        let mut listener = PgListener::connect_with(&own).await?;
+        listener.eager_reconnect(false);
+        listener.listen(&channel(statements)).await?;
+        heard(None);
+        while let Some(notification) = listener.try_recv().await? {
+            heard(Some(notification.payload()));
+        }
         Ok(())
     }
+}
+
+/// One for each table of messages; hashed, because a name can have only 63 bytes.
+fn channel(statements: &Statements) -> String {
+    format!(
+        "inbox_{}",
+        Hex(&Sha256::digest(&statements.tables.messages)[..8])
+    )
 }

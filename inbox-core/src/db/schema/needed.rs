@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 4] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 5] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -126,10 +126,23 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 4
             ("claimed_at", Time, Sometimes),
             ("claimed_by", Text(32), Sometimes),
             ("claim_token", Text(32), Sometimes),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("received_at", Time, Sometimes),
+            ("not_before", Time, Sometimes),
+            ("done_at", Time, Sometimes),
+            ("lost_leases", Integer(4), ByDefault("0")),
         ],
         keys: &[&["id"], IDENTITY],
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    [claims, dead_letters, attempts, messages]
+    let locks = Needed {
+        name: tables.locks_name(),
+        columns: vec![("name", Id(255), Always)],
+        keys: &[&["name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    [claims, dead_letters, attempts, messages, locks]
 }

@@ -12,6 +12,7 @@ use crate::db::commit::{CommitOutcome, Committing, Done};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::errors::ErrorClass;
 use crate::db::session::Sessions as _;
+use crate::db::stored::{Ending, StoredRows};
 
 impl Committing for Sqlite {
     async fn fence_and_commit(
@@ -24,6 +25,14 @@ impl Committing for Sqlite {
         state.sent_commit = false;
         if let Err(outcome) = fence(conn, statements, done.keys).await {
             return (outcome, None);
+        }
+        match StoredRows::<Self>::new(conn, statements)
+            .end(done.leases, Ending::Done)
+            .await
+        {
+            Ok(true) => {}
+            Ok(false) => return (CommitOutcome::LeaseLost, None),
+            Err(error) => return (bookkeeping_failed(error), None),
         }
         for key in done.keys_with_failures() {
             if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {

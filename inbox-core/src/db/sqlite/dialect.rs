@@ -23,6 +23,7 @@ impl Dialect for Sqlite {
     const GREATEST: &str = "max";
     // BEGIN IMMEDIATE has locked the whole file.
     const FOR_UPDATE: &str = "";
+    const SKIP_LOCKED: &str = "";
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables

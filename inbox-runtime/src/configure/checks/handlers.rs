@@ -22,7 +22,7 @@ pub(super) fn handlers(
             problems.push(format!("{place}: {error}"));
         }
         for from in spec.from {
-            if !sources.contains(from) {
+            if !(sources.contains(from) || (sources.is_empty() && spec.is_stored())) {
                 problems.push(format!(
                     "{place} listens to the source `{from}`, which does not exist; the sources are {}",
                     list(sources.iter().copied())

@@ -7,7 +7,10 @@ use crate::model::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings, in_words, ou
 /// How many connections the runtime needs besides one per worker: start-up and maintenance.
 const MAINTENANCE_CONNECTIONS: usize = 1;
 
-pub(super) fn times(settings: &Settings, lease: Duration) -> Vec<String> {
+/// And in stored mode: one stores, one leases.
+const STORED_CONNECTIONS: usize = 2;
+
+pub(super) fn times(settings: &Settings) -> Vec<String> {
     let (ms, minutes, hours) = (
         Duration::from_millis,
         Duration::from_mins,
@@ -19,7 +22,7 @@ pub(super) fn times(settings: &Settings, lease: Duration) -> Vec<String> {
         out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
         out_of_range("grace", settings.grace, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
-        out_of_range("lease", lease, ms(100), hours(7 * 24)),
+        out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
         out_of_range("longest_delay_in_memory", in_memory, ms(1), hours(24)),
     ];
     problems.into_iter().flatten().collect()
@@ -30,6 +33,7 @@ pub(super) fn sizes(
     concurrency: usize,
     prefetch: usize,
     pool: usize,
+    has_stored: bool,
     limit: Option<usize>,
     database: &str,
 ) -> Vec<String> {
@@ -51,11 +55,19 @@ pub(super) fn sizes(
             "concurrency({concurrency}): {database} writes one transaction at a time, so at most {limit} is of use"
         ));
     }
-    let needed = concurrency.saturating_add(MAINTENANCE_CONNECTIONS);
+    let (more, purpose) = if has_stored {
+        (
+            MAINTENANCE_CONNECTIONS + STORED_CONNECTIONS,
+            "storing, leases and maintenance",
+        )
+    } else {
+        (MAINTENANCE_CONNECTIONS, "maintenance")
+    };
+    let needed = concurrency.saturating_add(more);
     if pool < needed {
         problems.push(format!(
-            "the pool has at most {pool} connections, but {concurrency} workers and {MAINTENANCE_CONNECTIONS} for \
-             maintenance need {needed}; raise `max_connections` or lower the concurrency"
+            "the pool has at most {pool} connections, but {concurrency} workers and {more} for \
+             {purpose} need {needed}; raise `max_connections` or lower the concurrency"
         ));
     }
     problems
@@ -106,7 +118,7 @@ mod tests {
 
     #[test]
     fn sizes_that_do_not_fit_are_named_with_both_values() {
-        let found = sizes(8, 4, 5, Some(1), "SQLite").join("\n");
+        let found = sizes(8, 4, 5, false, Some(1), "SQLite").join("\n");
         for word in [
             "prefetch(4)",
             "concurrency(8)",
@@ -115,6 +127,6 @@ mod tests {
         ] {
             assert!(found.contains(word), "{word}: {found}");
         }
-        assert!(sizes(4, 8, 5, None, "PostgreSQL").is_empty());
+        assert!(sizes(4, 8, 5, false, None, "PostgreSQL").is_empty());
     }
 }

@@ -44,11 +44,18 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         sources::sources(&facts, &specs),
         sources::reservations(&facts),
         sources::id_spaces(&specs, &facts, &config.shared_id_spaces),
-        limits::sizes(concurrency, prefetch, pool, Db::MAX_CONCURRENCY, Db::NAME),
+        limits::sizes(
+            concurrency,
+            prefetch,
+            pool,
+            specs.iter().any(|spec| spec.is_stored()),
+            Db::MAX_CONCURRENCY,
+            Db::NAME,
+        ),
         consumer_concurrency(config),
         settings.retry.problems(),
         handlers::retries(&specs, &settings.retry),
-        limits::times(settings, config.lease()),
+        limits::times(settings),
         contradictions(config, &specs),
     ]
     .concat()
@@ -143,6 +150,19 @@ fn contradictions<Db: InboxDatabase>(config: &Config<Db>, specs: &[HandlerSpec])
                  remove one of them"
                     .to_owned(),
             );
+    }
+    if config.settings.listen_notify && !Db::HAS_NOTIFY {
+        problems.push(format!(
+            "listen_notify() is for PostgreSQL: {} has no notifications; remove it, and lower `poll_interval` if need be",
+            Db::NAME
+        ));
+    }
+    if config.settings.listen_notify && config.settings.behind_pooler {
+        problems.push(
+            "listen_notify() needs a session that stays, which behind_transaction_pooler() cannot promise; remove one \
+             of them"
+                .to_owned(),
+        );
     }
     for spec in specs {
         if let Some(batch) = spec.batch.filter(|batch| batch.max > prefetch) {

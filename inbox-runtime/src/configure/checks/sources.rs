@@ -18,7 +18,9 @@ pub(super) struct SourceFacts {
 
 pub(super) fn sources(sources: &[SourceFacts], specs: &[HandlerSpec]) -> Vec<String> {
     let mut problems = Vec::new();
-    if sources.is_empty() {
+    // A process may do nothing but work on what others have stored.
+    let only_works = !specs.is_empty() && specs.iter().all(|spec| spec.is_stored());
+    if sources.is_empty() && !only_works {
         problems.push("no source is given; add `.source(\"name\", ..)`".to_owned());
     }
     let mut seen = BTreeSet::new();

@@ -8,7 +8,7 @@ use super::park::{park, wait};
 use super::{dead_letter, pause};
 use crate::model::{Outcome, Registered, Retry, Spent};
 use crate::observe::Event;
-use crate::process::worker::{Failure, FailureKind, Member, Worker, statement};
+use crate::process::worker::{Failure, FailureKind, Member, Worker, guarded, statement};
 
 const COUNTING: &str = "counting the failure";
 
@@ -54,6 +54,9 @@ async fn count<Db: InboxDatabase>(
 
     let mut session = worker.session().await?;
     statement(COUNTING, session.begin(&worker.cx.begin)).await?;
+    if let Some(row) = member.job.receipt.kept_row() {
+        guarded(session.messages().hold(row.lease)).await?;
+    }
     let recording = session.record_failure(key, text, member.job.has_open_start);
     let attempts = statement(COUNTING, recording).await?;
     let spent = Spent {

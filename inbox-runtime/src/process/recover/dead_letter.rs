@@ -1,18 +1,25 @@
 //! Writes dead letters. Writing one twice loses nothing, so after any error it is simply tried again.
 
 use inbox_core::{
-    ClaimKey, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, IdFrom, InboxDatabase,
-    MessageId, Session,
+    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom,
+    InboxDatabase, Known, MessageId, OnDeadLetter, Session,
 };
 
 use super::pause::unless_paused;
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
-use crate::model::{Finished, Job, Outcome, Registered};
+use crate::model::{Context, Finished, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Event;
-use crate::process::worker::{Jobs, Member, Refusal, Worker, record, statement, storing};
+use crate::process::worker::{
+    Jobs, Member, Refusal, Worker, guarded, record, report_collision, statement, storing,
+};
 use crate::wait::Taken;
 
 const STORING: &str = "storing the dead letter";
+
+const BLOCKED: &str = "another message under this id, with another payload, is an open dead letter; decide about both";
+
+const COLLISION: &str = "another message under this id, with another payload, was processed or waits for its next attempt: \
+    the id is not unique, or the producer changed the message between two sends";
 
 /// The message has failed for the last time.
 pub(super) async fn give_up<Db: InboxDatabase>(
@@ -23,7 +30,7 @@ pub(super) async fn give_up<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Outcome {
     let session = reclaim(worker, handler, member).await?;
-    let letter = letter(handler, member, reason, failure);
+    let letter = letter(member, reason, failure);
     store_under_claim(worker, session, &member.job, member.key(handler), letter).await
 }
 
@@ -38,7 +45,7 @@ pub(super) async fn undecodable<Db: InboxDatabase>(
         worker.roll_back(session).await;
         return Err(retry);
     }
-    let letter = letter(handler, member, DeadLetterReason::Undecodable, text);
+    let letter = letter(member, DeadLetterReason::Undecodable, text);
     store_under_claim(worker, session, &member.job, member.key(handler), letter).await
 }
 
@@ -57,7 +64,7 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
              {failures} failed"
         )),
     };
-    let letter = letter(handler, member, DeadLetterReason::AttemptsExhausted, &text);
+    let letter = letter(member, DeadLetterReason::AttemptsExhausted, &text);
     store_under_claim(worker, session, &member.job, member.key(handler), letter).await
 }
 
@@ -68,15 +75,14 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     member: &Member<Db>,
     mut session: Session<Db>,
 ) -> Outcome {
-    let text = FailureText::new(
-        "another message under this id, with another payload, is an open dead letter; decide about both",
-    );
-    let letter = letter(handler, member, DeadLetterReason::Blocked, &text);
-    storing(
+    let text = FailureText::new(BLOCKED);
+    let letter = letter(member, DeadLetterReason::Blocked, &text);
+    write(
         worker.cx,
+        &mut session,
         &member.job,
-        STORING,
-        session.store_dead_letter(&letter, ExistingEntry::Leave),
+        &letter,
+        ExistingEntry::Leave,
     )
     .await?;
     commit_without_claim(worker, session, member.key(handler)).await?;
@@ -87,17 +93,36 @@ pub(super) async fn blocked<Db: InboxDatabase>(
 /// Another payload was processed or parked under the id.
 pub(super) async fn collision<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
     member: &Member<Db>,
 ) -> Outcome {
-    let text = FailureText::new(
-        "another message under this id, with another payload, was processed or waits for its next attempt: the id is \
-         not unique, or the producer changed the message between two sends",
-    );
+    let text = FailureText::new(COLLISION);
     store(
         worker,
         &member.job,
-        &letter(handler, member, DeadLetterReason::Collision, &text),
+        &letter(member, DeadLetterReason::Collision, &text),
+    )
+    .await
+}
+
+/// A message could not be stored, because one with another payload has its id.
+pub(crate) async fn other_payload<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    job: &Job<Db>,
+    key: ClaimKey<'_>,
+    known: Known,
+) -> Outcome {
+    let (reason, text) = if known.is_dead {
+        (DeadLetterReason::Blocked, FailureText::new(BLOCKED))
+    } else if worker.cx.settings.dead_letter_collisions {
+        (DeadLetterReason::Collision, FailureText::new(COLLISION))
+    } else {
+        report_collision(job, key, "was stored or processed before");
+        return Ok(Finished::Duplicate);
+    };
+    store(
+        worker,
+        job,
+        &letter_of(job, Some(key.message_id), reason, &text),
     )
     .await
 }
@@ -105,7 +130,6 @@ pub(super) async fn collision<Db: InboxDatabase>(
 /// What a handler committed cannot be undone and may be half of the work. The claim stays, and a person decides.
 pub(super) async fn handler_committed<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
     member: &Member<Db>,
     failure: &FailureText,
 ) -> Outcome {
@@ -117,32 +141,33 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
     store(
         worker,
         &member.job,
-        &letter(handler, member, DeadLetterReason::HandlerCommitted, &text),
+        &letter(member, DeadLetterReason::HandlerCommitted, &text),
     )
     .await
 }
 
-/// The message has no handler or no id.
+/// The message has no handler, no id, or no place among the stored ones.
 pub(crate) async fn refuse<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     mut job: Taken<Job<Db>>,
     why: Refusal,
 ) -> Jobs<Db> {
     let outcome = match why {
-        Refusal::NoHandler(text) => no_handler(worker, &job, &FailureText::new(text)).await,
+        Refusal::NoHandler(text) => {
+            unclaimed(
+                worker,
+                &job,
+                DeadLetterReason::UnknownType,
+                &FailureText::new(text),
+            )
+            .await
+        }
+        Refusal::Incomplete(reason, text) => {
+            unclaimed(worker, &job, reason, &FailureText::new(text)).await
+        }
         Refusal::NoId(problem) => {
             let text = FailureText::new(&problem);
-            let mut letter = DeadLetter::new(
-                &job.route.source,
-                &job.envelope,
-                DeadLetterReason::InvalidId,
-                &text,
-            );
-            letter.id = problem.found();
-            if let Ok(handler) = &job.handler {
-                letter.consumer = Some(handler.consumer.as_str());
-                letter.handler = Some(handler.spec.name);
-            }
+            let letter = letter_of(&job, problem.found(), DeadLetterReason::InvalidId, &text);
             match unless_paused(&job, &text) {
                 Ok(()) => store(worker, &job, &letter).await,
                 Err(retry) => Err(retry),
@@ -153,25 +178,23 @@ pub(crate) async fn refuse<Db: InboxDatabase>(
     Jobs::from_buf([job])
 }
 
-async fn no_handler<Db: InboxDatabase>(
+async fn unclaimed<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     job: &Job<Db>,
+    reason: DeadLetterReason,
     text: &FailureText,
 ) -> Outcome {
     unless_paused(job, text)?;
-    let id = job.id(IdFrom::MessageId).ok();
-    let mut letter = DeadLetter::new(
-        &job.route.source,
-        &job.envelope,
-        DeadLetterReason::UnknownType,
-        text,
-    );
-    letter.id = id.as_ref().map(MessageId::as_str);
-    letter.consumer = job.receipt.stored_for();
+    let from = job
+        .handler
+        .as_ref()
+        .map_or(IdFrom::MessageId, |handler| handler.spec.id);
+    let id = job.id(from).ok();
+    let letter = letter_of(job, id.as_ref().map(MessageId::as_str), reason, text);
     let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id) else {
         return store(worker, job, &letter).await;
     };
-    // It waited in the database for one consumer, which may have processed a copy.
+    // It is for one consumer, which may have processed a copy.
     let key = ClaimKey {
         consumer,
         message_id,
@@ -185,16 +208,26 @@ async fn no_handler<Db: InboxDatabase>(
     }
 }
 
+fn letter_of<'a, Db: InboxDatabase>(
+    job: &'a Job<Db>,
+    id: Option<&'a str>,
+    reason: DeadLetterReason,
+    text: &'a FailureText,
+) -> DeadLetter<'a> {
+    let spec = job.handler.as_ref().ok().map(|handler| &handler.spec);
+    let mut letter = DeadLetter::new(&job.route.source, &job.envelope, reason, text);
+    letter.consumer = spec.map(|spec| spec.consumer).or(job.receipt.stored_for());
+    letter.handler = spec.map(|spec| spec.name);
+    letter.id = id;
+    letter
+}
+
 fn letter<'a, Db: InboxDatabase>(
-    handler: &'a Registered<Db>,
     member: &'a Member<Db>,
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
-    let mut letter = DeadLetter::new(&member.job.route.source, &member.job.envelope, reason, text);
-    letter.consumer = Some(handler.consumer.as_str());
-    letter.handler = Some(handler.spec.name);
-    letter.id = Some(member.id.as_str());
+    let mut letter = letter_of(&member.job, Some(member.id.as_str()), reason, text);
     if !reason.leaves_claim() {
         letter.attempts = member.earlier_attempts();
     }
@@ -214,13 +247,7 @@ async fn store_under_claim<Db: InboxDatabase>(
         let counting = session.record_failure(key, letter.text, job.has_open_start);
         letter.attempts = statement(STORING, counting).await?;
     }
-    storing(
-        worker.cx,
-        job,
-        STORING,
-        session.store_dead_letter(&letter, ExistingEntry::Reopen),
-    )
-    .await?;
+    write(worker.cx, &mut session, job, &letter, ExistingEntry::Reopen).await?;
     commit_without_claim(worker, session, key).await?;
     Ok(report(job, &letter))
 }
@@ -233,15 +260,46 @@ async fn store<Db: InboxDatabase>(
 ) -> Outcome {
     let mut session = worker.session().await?;
     statement(STORING, session.begin(&worker.cx.begin)).await?;
-    storing(
-        worker.cx,
-        job,
-        STORING,
-        session.store_dead_letter(letter, ExistingEntry::Reopen),
-    )
-    .await?;
+    write(worker.cx, &mut session, job, letter, ExistingEntry::Reopen).await?;
     worker.commit(session).await?;
     Ok(report(job, letter))
+}
+
+/// Writes a dead letter, and ends the row of a stored message with it.
+async fn write<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    session: &mut Session<Db>,
+    job: &Job<Db>,
+    letter: &DeadLetter<'_>,
+    existing: ExistingEntry,
+) -> Result<(), Retry> {
+    if let Some(row) = job.receipt.kept_row() {
+        let ending = ending(job, row, letter.reason);
+        guarded(session.messages().end(&[row.lease], ending)).await?;
+    }
+    storing(
+        cx,
+        job,
+        STORING,
+        session.store_dead_letter(letter, existing),
+    )
+    .await
+}
+
+fn ending<Db: InboxDatabase>(job: &Job<Db>, row: &Stored, reason: DeadLetterReason) -> Ending {
+    let stops = match &job.handler {
+        Ok(handler) => {
+            handler.spec.order_by.is_some() && handler.spec.on_dead_letter == OnDeadLetter::Stop
+        }
+        // A later version may take its type. A row that cannot be read, nobody will.
+        Err(_) => row.unreadable.is_none(),
+    };
+    // After a collision, a message with this id was processed.
+    if stops && row.aggregate.is_some() && reason != DeadLetterReason::Collision {
+        Ending::Stopped
+    } else {
+        Ending::Dead
+    }
 }
 
 fn report<Db: InboxDatabase>(job: &Job<Db>, letter: &DeadLetter<'_>) -> Finished {
@@ -256,6 +314,10 @@ fn report<Db: InboxDatabase>(job: &Job<Db>, letter: &DeadLetter<'_>) -> Finished
         reason = letter.reason.as_str(),
         failure = letter.text.as_str(),
         attempts = letter.attempts,
+        stops_aggregate = job
+            .receipt
+            .kept_row()
+            .map(|row| ending(job, row, letter.reason) == Ending::Stopped),
         "kept as a dead letter"
     );
     Finished::DeadLetter

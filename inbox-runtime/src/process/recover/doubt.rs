@@ -79,13 +79,12 @@ pub(super) async fn report_committed<Db: InboxDatabase>(
     group: &mut Group<Db>,
     failure: &FailureText,
 ) -> Finished {
-    let handler = &*group.handler;
     for member in &mut group.members {
         if member.job.in_doubt.is_none() {
             member.leave(Retry::ALONE);
             continue;
         }
-        match dead_letter::handler_committed(worker, handler, member, failure).await {
+        match dead_letter::handler_committed(worker, member, failure).await {
             Ok(_) => member.job.in_doubt = None,
             Err(retry) => member.leave(retry),
         }

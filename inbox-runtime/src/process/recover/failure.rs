@@ -101,7 +101,7 @@ async fn judge<Db: InboxDatabase>(
         (Some(ErrorClass::Schema), _) => {
             pause::unless_paused(job, &failure.text)?;
             // One message is one refusal, however often it comes back.
-            if job.receipt.stored.is_none() {
+            if job.receipt.waited().is_none() {
                 job.note_refusal();
             }
             monitor.report_fault("the schema or the privileges do not fit the handler", text);
@@ -143,14 +143,13 @@ async fn judge<Db: InboxDatabase>(
 
 /// A message from the database waits the longer, the longer it has been there.
 fn uncounted_delay<Db: InboxDatabase>(job: &Job<Db>, tries: u32) -> Duration {
-    let waited = job.receipt.stored.as_ref().map(|stored| stored.waited);
-    let by_age = (waited.unwrap_or_default() / 4).min(LONGEST_UNCOUNTED_DELAY);
+    let by_age = (job.receipt.waited().unwrap_or_default() / 4).min(LONGEST_UNCOUNTED_DELAY);
     backoff::temporary(tries).max(by_age)
 }
 
 /// About which try this is. They are written nowhere, so a message from the database is taken to have had several.
 fn uncounted_tries<Db: InboxDatabase>(job: &Job<Db>) -> u32 {
-    let before = match job.receipt.stored {
+    let before = match job.receipt.waited() {
         Some(_) => LASTING,
         None => job.receipt.earlier_deliveries,
     };

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use inbox_core::{FailureText, FoundClaim, InboxDatabase};
 
-pub(super) use self::dead_letter::refuse;
+pub(super) use self::dead_letter::{other_payload, refuse};
 use crate::model::{Outcome, Retry};
 use crate::process::worker::{Abort, Barred, Group, Worker};
 
@@ -41,7 +41,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::Barred(Barred::Undecodable(text), session) => {
             dead_letter::undecodable(worker, handler, member, *session, &text).await
         }
-        Abort::Collision => dead_letter::collision(worker, handler, member).await,
+        Abort::Collision => dead_letter::collision(worker, member).await,
     }
 }
 

@@ -62,11 +62,11 @@ async fn store<Db: InboxDatabase>(
         worker.cx,
         &member.job,
         "parking the message",
-        session.store_message(&message, delay),
+        session.messages().park(&message, delay),
     )
     .await?;
     commit_without_claim(worker, session, message.key).await?;
-    worker.cx.parked.notify_one();
+    worker.cx.backlog.scheduled.notify_one();
     Ok(Finished::Parked)
 }
 
@@ -78,11 +78,15 @@ pub(super) async fn parked_already<Db: InboxDatabase>(
     mut session: Session<Db>,
 ) -> Outcome {
     let key = member.key(handler);
-    let parked = statement("reading the parked message", session.waiting_payload(key)).await?;
+    let parked = statement(
+        "reading the parked message",
+        session.messages().open_payload(key),
+    )
+    .await?;
     worker.roll_back(session).await;
     if parked.is_some_and(|parked| parked != member.job.envelope.payload) {
         if worker.cx.settings.dead_letter_collisions {
-            return dead_letter::collision(worker, handler, member).await;
+            return dead_letter::collision(worker, member).await;
         }
         report_collision(&member.job, key, "waits for its next attempt");
     }

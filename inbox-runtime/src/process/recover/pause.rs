@@ -8,7 +8,7 @@ use inbox_core::{FailureText, InboxDatabase};
 
 use crate::model::{Job, Registered, Retry};
 
-/// How long a message that came from the database waits there. In hand, its lease would run out.
+/// How long a message that came from the database waits there. Meanwhile a process that is repaired can take it.
 const IN_THE_DATABASE: Duration = Duration::from_secs(5);
 
 /// `Ok`: this refusal is the message's own affair.

@@ -4,13 +4,13 @@
 
 use std::time::Instant;
 
-use inbox_core::{Counted, InboxDatabase, Session};
+use inbox_core::{Counted, InboxDatabase, Isolation, Session};
 
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
 use crate::model::Retry;
 use crate::observe::Step;
-use crate::process::worker::{Abort, Barred, Group, Worker};
+use crate::process::worker::{Abort, Barred, Group, Worker, guarded};
 
 /// Returns the open transaction. Every member that has a claim in it may be handled.
 pub(crate) async fn claim<Db: InboxDatabase>(
@@ -40,7 +40,22 @@ pub(crate) async fn claim<Db: InboxDatabase>(
         return Err(Retry::Requeue.into());
     }
     compare_duplicates(worker.cx, group, &mut session).await?;
+    if group.handler.spec.isolation != Isolation::ReadCommitted {
+        Box::pin(hold_leases(group, &mut session)).await?;
+    }
     Ok(session)
+}
+
+/// A transaction with a snapshot cannot change a row that was renewed since. Its lock takes the place of renewals.
+async fn hold_leases<Db: InboxDatabase>(
+    group: &Group<Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Retry> {
+    let leases: Vec<_> = group.kept_rows().map(|row| row.lease).collect();
+    for lease in leases {
+        guarded(session.messages().hold(lease)).await?;
+    }
+    Ok(())
 }
 
 /// Waits while another message runs exclusively. Nothing starts after the shutdown, or for a void delivery.
@@ -51,7 +66,10 @@ async fn wait_for_permit<Db: InboxDatabase>(
     let cx = worker.cx;
     group.permit = group.permit.take().or_else(|| cx.exclusive.try_shared());
     if group.permit.is_none() {
-        Box::pin(worker.rest()).await;
+        // The only worker waits for no other handler, just for a turn to write.
+        if cx.concurrency.get() > 1 {
+            Box::pin(worker.rest()).await;
+        }
         group.permit = cx.unless_stopped(cx.exclusive.shared()).await;
     }
     if cx.stop.is_cancelled() || group.members[0].job.is_void() {
@@ -107,7 +125,7 @@ fn single_out_known<Db: InboxDatabase>(group: &mut Group<Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {
         if let Some(won) = member.won()
-            && (won.kept.is_some() || won.counted != Counted::default())
+            && (member.stored_copy().is_some() || won.counted != Counted::default())
         {
             member.leave(Retry::ALONE);
             found = true;

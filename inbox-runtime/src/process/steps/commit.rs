@@ -2,14 +2,16 @@
 //!
 //! After a crash here the claim of the redelivery tells whether they did. An unknown outcome is never acked.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use inbox_core::{CommitOutcome, InboxDatabase, Session};
 
 use super::ahead::{NextClaims, look_ahead, pass_on};
-use super::fence::Fence;
+use super::fence::{Fence, done_rows};
 use crate::connection::timed_out;
 use crate::model::Finished;
 use crate::observe::Step;
-use crate::process::worker::{Abort, Group, Worker};
+use crate::process::worker::{Abort, Group, Worker, lease_lost};
 
 pub(crate) async fn commit<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
@@ -19,7 +21,10 @@ pub(crate) async fn commit<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     group.reach(worker.cx, Step::BeforeCommit);
     look_ahead(worker, group);
-    let is_durable = worker.next.is_none() || !worker.unacked.may_defer_flush(group.members.len());
+    // No ack to a broker waits for a stored handler, which may be slow.
+    let mode_of_next = worker.next.as_ref().map(|next| next.handler.spec.mode);
+    let is_durable = mode_of_next != Some(group.handler.spec.mode)
+        || !worker.unacked.may_defer_flush(group.members.len());
     let answered = {
         let (request, next) = (fence.request(is_durable), NextClaims::of(worker));
         // A COMMIT that hangs is given up, never cancelled: that could make it a success that was not replicated.
@@ -33,6 +38,7 @@ pub(crate) async fn commit<Db: InboxDatabase>(
     match answered.unwrap_or_else(|_| (unanswered(&session), None)) {
         (CommitOutcome::Committed, next_answers) => {
             group.reach(worker.cx, Step::AfterCommit);
+            done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
             if is_durable {
                 worker.unacked.note_flushed();
             } else {
@@ -42,6 +48,7 @@ pub(crate) async fn commit<Db: InboxDatabase>(
             Ok(Finished::Processed)
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
+        (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
         (answer, _) => {
             let failure = fence.failure::<Db>(&answer);
             // After any other answer, what is open on the session is not ours: it is closed.

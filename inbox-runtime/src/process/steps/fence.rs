@@ -4,14 +4,17 @@
 //! Here is what has to be proven, and what each answer says about the handler.
 
 use inbox_core::{
-    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Session,
+    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease, Session,
 };
 use smallvec::SmallVec;
 
+use crate::model::Stored;
 use crate::process::worker::{Failure, FailureKind, Group};
 
 pub(crate) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
+    /// Of the stored messages that it marks as done, which proves that it still has them.
+    leases: Vec<Lease>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
     has_counts: bool,
@@ -28,6 +31,7 @@ pub(crate) fn fence<'a, Db: InboxDatabase>(
             .claimed()
             .map(|member| member.key(&group.handler))
             .collect(),
+        leases: done_rows(group).map(|row| row.lease).collect(),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()
@@ -36,11 +40,19 @@ pub(crate) fn fence<'a, Db: InboxDatabase>(
     }
 }
 
+/// The rows that a transaction marks as done. Serializable ones would all conflict in the table's indexes, so they
+/// only hold their rows from the claim on, and leave the mark to the ack.
+pub(super) fn done_rows<Db: InboxDatabase>(group: &Group<Db>) -> impl Iterator<Item = &Stored> {
+    let marks = group.handler.spec.isolation != Isolation::Serializable;
+    group.kept_rows().filter(move |_| marks)
+}
+
 impl Fence<'_> {
     /// What the database is asked to prove and commit.
     pub(super) fn request(&self, is_durable: bool) -> Done<'_> {
         Done {
             keys: &self.claims,
+            leases: &self.leases,
             have_failures: self.has_counts,
             isolation: self.isolation,
             is_durable,

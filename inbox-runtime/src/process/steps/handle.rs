@@ -164,7 +164,7 @@ fn incoming<'a, Db: InboxDatabase>(
         &member.id,
         &handler.consumer,
         &member.job.route.source,
-        member.earlier_attempts().saturating_add(1),
+        member.attempt(),
         &cx.state,
     )
 }

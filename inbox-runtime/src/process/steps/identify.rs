@@ -35,7 +35,7 @@ pub(crate) async fn identify<Db: InboxDatabase>(worker: &mut Worker<'_, Db>) -> 
     }
 }
 
-/// The group of a job and of those behind it that fit. `None`: the job is void, or waits for a copy in flight.
+/// The group of a job and of those behind it that fit. `None`: the job is void, or waits elsewhere.
 pub(super) fn gather<Db: InboxDatabase>(
     cx: &Context<Db>,
     worker: usize,
@@ -46,6 +46,10 @@ pub(super) fn gather<Db: InboxDatabase>(
     }
     if !job.take_turn() {
         return Some(Work::NotDue(job));
+    }
+    if job.is_to_be_stored() {
+        cx.submit(job.release());
+        return None;
     }
     let handler = match job.handler.clone() {
         Ok(handler) => handler,
@@ -94,6 +98,7 @@ fn offer<Db: InboxDatabase>(cx: &Context<Db>, group: &mut Group<Db>, job: Taken<
         && matches!(&job.handler, Ok(own) if Arc::ptr_eq(own, handler))
         && (job.ordering_key.is_some() == first.ordering_key.is_some()
             || handler.spec.batch.is_some())
+        && !job.is_to_be_stored()
         && !job.is_void();
     if fits && let Ok(id) = job.id(handler.spec.id) {
         group.limit = limit;

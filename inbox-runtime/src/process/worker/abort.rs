@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::{ErrorClass, FailureText, IdProblem, InboxDatabase, Session};
+use inbox_core::{DeadLetterReason, ErrorClass, FailureText, IdProblem, InboxDatabase, Session};
 
 use crate::model::Retry;
 
@@ -94,4 +94,6 @@ impl Failure {
 pub(crate) enum Refusal {
     NoHandler(String),
     NoId(IdProblem),
+    /// It lacks what its stored handler needs to know when it is due.
+    Incomplete(DeadLetterReason, String),
 }

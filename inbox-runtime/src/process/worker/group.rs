@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::abort::Barred;
 use super::report::record;
-use crate::model::{Context, Finished, Identity, Job, Outcome, Registered, Retry};
+use crate::model::{Context, Finished, Identity, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Step;
 use crate::wait::{InFlightGuard, Permit, Taken};
 
@@ -124,6 +124,12 @@ impl<Db: InboxDatabase> Member<Db> {
         self.earlier().all()
     }
 
+    /// Which attempt this is, for the handler. A lease that ran out may have been one, though it costs none.
+    pub(crate) fn attempt(&self) -> u32 {
+        let lost = self.job.receipt.kept_row().map_or(0, |row| row.lost_leases);
+        self.earlier_attempts().max(lost).saturating_add(1)
+    }
+
     /// The dead letter or the parked copy that stands in its way.
     pub(crate) fn stored_copy(&self) -> Option<Barred> {
         match self.won()?.kept? {
@@ -158,6 +164,12 @@ impl<Db: InboxDatabase> Group<Db> {
     /// The members whose claims are in the transaction.
     pub(crate) fn claimed(&self) -> impl Iterator<Item = &Member<Db>> {
         self.members.iter().filter(|member| member.won().is_some())
+    }
+
+    /// The rows of the stored messages among those.
+    pub(crate) fn kept_rows(&self) -> impl Iterator<Item = &Stored> {
+        self.claimed()
+            .filter_map(|member| member.job.receipt.kept_row())
     }
 
     pub(crate) fn has_no_claim(&self) -> bool {

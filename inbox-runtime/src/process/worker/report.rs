@@ -17,6 +17,7 @@ pub(crate) fn record<Db: InboxDatabase>(
         Ok(Finished::Duplicate) => ("duplicate", Some(Event::Duplicate)),
         Ok(Finished::DeadLetter) => ("dead_letter", Some(Event::DeadLetter)),
         Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
+        Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
         // Counted when it was written, like the failures that end parked or as dead letters.
         Err(Retry::Failed(_)) => ("retry", None),
         Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
@@ -32,8 +33,10 @@ pub(crate) fn record<Db: InboxDatabase>(
     if let Some(event) = event {
         job.counters().count(event);
     }
-    if outcome == Ok(Finished::Processed) {
-        end_pause(job);
+    match outcome {
+        Ok(Finished::Processed) => end_pause(job),
+        Ok(Finished::Stored) => _ = job.route.unrouted.refusals.note_success(),
+        _ => {}
     }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),
@@ -69,13 +72,20 @@ pub(crate) async fn storing<Db: InboxDatabase>(
     statement: impl Future<Output = Result<(), sqlx::Error>>,
 ) -> Result<(), Retry> {
     let answer = limited(STATEMENT_LIMIT, what, statement).await;
-    answer.map_err(|error| {
-        job.counters().count(Event::NotStored);
-        let error = FailureText::of_error(&error);
-        cx.monitor
-            .report_fault(&format!("{what} failed"), error.as_str());
-        Retry::Infrastructure(None)
-    })
+    answer.map_err(|error| not_stored(cx, job, what, &error))
+}
+
+pub(crate) fn not_stored<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    job: &Job<Db>,
+    what: &str,
+    error: &sqlx::Error,
+) -> Retry {
+    job.counters().count(Event::NotStored);
+    let error = FailureText::of_error(error);
+    cx.monitor
+        .report_fault(&format!("{what} failed"), error.as_str());
+    Retry::Infrastructure(None)
 }
 
 /// Runs statements of ours within their time limit. After an error the caller must drop the session, as `?` does.
@@ -85,6 +95,19 @@ pub(crate) async fn statement<T>(
 ) -> Result<T, Retry> {
     let answer = limited(STATEMENT_LIMIT, what, statements).await;
     answer.map_err(|error| infrastructure(what, &error))
+}
+
+/// Like [`statement`], for one that answers whether a stored message still has its lease.
+pub(crate) async fn guarded(
+    is_held: impl Future<Output = Result<bool, sqlx::Error>>,
+) -> Result<(), Retry> {
+    let is_held = statement("checking the lease", is_held).await?;
+    is_held.then_some(()).ok_or_else(lease_lost)
+}
+
+pub(crate) fn lease_lost() -> Retry {
+    tracing::warn!("a lease was lost while its message was in work; that work is rolled back");
+    Retry::InProgressElsewhere
 }
 
 /// A statement of ours failed, which is never the message's fault.

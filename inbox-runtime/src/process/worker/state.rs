@@ -12,7 +12,7 @@ use inbox_core::{Claim, Claimed, Claims, ErrorClass, FailureText, InboxDatabase,
 use super::group::{Answers, Group};
 use super::report::infrastructure;
 use super::unacked::Unacked;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::model::{Context, Job, Retry};
 use crate::wait::{Taken, backoff};
 
@@ -20,7 +20,7 @@ use crate::wait::{Taken, backoff};
 const CLEAN_UP_AFTER: Duration = Duration::from_millis(1);
 
 /// After so long the connection returns to the pool. Preparing the next one takes longer than a message.
-const RELEASE_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
 
 /// How long either may take.
 const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ pub(crate) struct Worker<'cx, Db: InboxDatabase> {
     pub(crate) number: usize,
     /// Between two transactions.
     session: Option<Session<Db>>,
-    /// When its connection returns to the pool, however busy it is. Only there is one closed for its age.
+    /// When its connection returns to the pool, however busy it is.
     release_at: Option<Instant>,
     /// A second connection, open while a message runs that has lost its own before.
     pub(crate) witness: Option<Box<Db::Connection>>,
@@ -132,9 +132,7 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         let what = "taking a connection from the pool";
         let opening = Box::pin(Session::open(&self.cx.pool, Arc::clone(&self.cx.layout)));
         let opened = limited(STATEMENT_LIMIT, what, opening).await;
-        // The pool does not tell a connection's age, so it gets it back often enough to look.
-        let lifetime = self.cx.pool.options().get_max_lifetime();
-        self.release_at = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime / 10));
+        self.release_at = release_at(&self.cx.pool);
         let database = self.cx.monitor.database();
         match &opened {
             Ok(_) => database.note_up(),

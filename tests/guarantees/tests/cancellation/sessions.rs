@@ -81,6 +81,7 @@ const fn key(id: &str) -> ClaimKey<'_> {
 const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> Done<'a> {
     Done {
         keys,
+        leases: &[],
         have_failures: false,
         isolation: Isolation::ReadCommitted,
         is_durable: true,

@@ -1,0 +1,140 @@
+//! Stores what a broker has delivered for a stored handler: one look at what is known, one insert for the rest.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use super::order::Aggregate;
+use super::park::WaitingMessage;
+use super::rows::StoredRows;
+use crate::db::claim::{KEY_COLUMNS, storable};
+use crate::db::dialect::{Dialect, list};
+use crate::db::driver::Query;
+use crate::db::time::microseconds;
+use crate::message::PayloadHash;
+
+/// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
+const LATEST: u128 = 253_370_764_800_000_000;
+
+/// A message to store.
+#[derive(Debug, Clone, Copy)]
+pub struct Received<'a> {
+    /// The message, and who it is for.
+    pub message: WaitingMessage<'a>,
+    /// What it stays in order with.
+    pub aggregate: Option<&'a Aggregate>,
+    /// When it is due; `None`: at once.
+    pub not_before: Option<SystemTime>,
+}
+
+/// The message that has the id of a received one already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Known {
+    /// Whether it is a dead letter. Otherwise it was processed, or is still to be.
+    pub is_dead: bool,
+    /// Whether the received one is no true copy.
+    pub has_other_payload: bool,
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Stores messages of one consumer, with different ids, in their order. Answers `None` for each that is new.
+    ///
+    /// One with an aggregate waits for [`advance`](Self::advance). A copy that is stored at the same moment makes
+    /// this fail with a unique violation, and is known at the next try.
+    pub async fn store(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+        let known = self.known(batch).await?;
+        let new = batch
+            .iter()
+            .zip(&known)
+            .filter(|(_, known)| known.is_none());
+        let new: Vec<_> = new.map(|(received, _)| *received).collect();
+        if !new.is_empty() && self.insert(&new).await? != new.len() as u64 {
+            return Err(sqlx::Error::Protocol(
+                "a message was not stored (a trigger on the table?)".to_owned(),
+            ));
+        }
+        Ok(known)
+    }
+
+    async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+        let ids = list(0..batch.len(), |n| format!("${}", n + 2));
+        let by_keys = format!("consumer_name = $1 AND message_id IN ({ids})");
+        // Planned each time, because both tables grow from nothing.
+        let mut select = Query::<Db>::new(format!(
+            "SELECT message_id, status, payload FROM {messages} WHERE {by_keys} \
+             UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_keys}",
+            messages = self.table,
+            processed = Db::table_names(self.statements).processed,
+        ))
+        .uncached()
+        .id(batch.first().map(|first| first.message.key.consumer));
+        for received in batch {
+            select = select.id(received.message.key.message_id);
+        }
+        let (mut claims, mut rows) = (HashMap::new(), HashMap::new());
+        for row in select.all(self.conn).await? {
+            match row.optional_text(1)? {
+                None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
+                Some(status) => _ = rows.insert(row.text(0)?, (status, row.bytes(2)?)),
+            }
+        }
+        let known = |received: &Received<'_>| {
+            let WaitingMessage { key, envelope, .. } = received.message;
+            let by_claim = claims.get(key.message_id).map(|hash| Known {
+                is_dead: false,
+                has_other_payload: PayloadHash::of(&envelope.payload).contradicts(hash.as_deref()),
+            });
+            by_claim.or(rows.get(key.message_id).map(|(status, payload)| Known {
+                is_dead: matches!(status.as_str(), "dead" | "stopped"),
+                has_other_payload: *payload != envelope.payload,
+            }))
+        };
+        Ok(batch.iter().map(known).collect())
+    }
+
+    async fn insert(&mut self, new: &[Received<'_>]) -> sqlx::Result<u64> {
+        let mut insert = Query::<Db>::new(format!(
+            "INSERT INTO {} ({KEY_COLUMNS}, source, headers, payload, message_type, ordering_key, \
+                 status, stored_at, received_at, not_before, next_attempt_at) VALUES {}",
+            self.table,
+            list(new.iter().enumerate(), values::<Db>),
+        ));
+        let envelopes = new.iter().map(|received| received.message.envelope);
+        let texts: Vec<_> = envelopes
+            .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
+            .collect();
+        for (
+            Received {
+                message, aggregate, ..
+            },
+            (headers, kind),
+        ) in new.iter().zip(&texts)
+        {
+            insert = insert
+                .id(message.key.message_id)
+                .id(message.key.consumer)
+                .text(message.source)
+                .text(headers.as_str())
+                .bytes(&message.envelope.payload)
+                .text(kind.as_deref())
+                .id(aggregate.map(Aggregate::as_str));
+        }
+        insert.uncached().execute(self.conn).await
+    }
+}
+
+/// The values of the n-th row.
+fn values<Db: Dialect>((n, received): (usize, &Received<'_>)) -> String {
+    const BOUND: usize = 7;
+    let bound = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
+    let status = received.aggregate.map_or("pending", |_| "waiting");
+    let now = Db::CURRENT_TIME;
+    let times = match received.not_before {
+        None => format!("NULL, {now}"),
+        Some(moment) => {
+            let moment = microseconds(moment).min(LATEST);
+            let at = Db::now_plus(&format!("({moment} - ({}))", Db::epoch_microseconds(now)));
+            format!("{at}, {}({now}, {at})", Db::GREATEST)
+        }
+    };
+    format!("({bound}, '{status}', {now}, {now}, {times})")
+}

@@ -1,0 +1,83 @@
+//! The table of stored messages on one connection, and what its statements share.
+
+use std::fmt;
+
+use crate::db::dialect::{Dialect, list};
+use crate::db::driver::{Answers, Query, changed};
+
+/// How many rows a statement takes that could find any number.
+pub(super) const AT_ONCE: usize = 1000;
+
+/// The table of stored messages. Methods run in the open transaction unless they say otherwise.
+///
+/// # Errors
+///
+/// Every method fails with what the database answers.
+pub struct StoredRows<'c, Db: Dialect> {
+    pub(in crate::db) conn: &'c mut Db::Connection,
+    pub(in crate::db) statements: &'c Db::Statements,
+    pub(in crate::db) table: &'c str,
+}
+
+impl<'c, Db: Dialect> StoredRows<'c, Db> {
+    /// The table on this connection.
+    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).messages;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Waits for a lock that ends with the transaction. An upsert locks its row even if it changes nothing.
+    pub(super) async fn lock(&mut self, name: &str) -> sqlx::Result<()> {
+        let locks = &Db::table_names(self.statements).locks;
+        let or_lock = Db::on_conflict(locks, "name", &[("name", "excluded.name")], "FALSE");
+        let upsert = Query::<Db>::new(format!("INSERT INTO {locks} (name) VALUES ($1) {or_lock}"));
+        upsert.id(name).execute(self.conn).await.map(drop)
+    }
+
+    /// The ids of the rows that `selection` finds, which is all that follows WHERE.
+    pub(super) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
+        let select = format!("SELECT id FROM {} WHERE {selection}", self.table);
+        let rows = Answers::<Db>::to(self.conn, select).await.into_rows()?;
+        rows.iter().map(|row| row.integer(0)).collect()
+    }
+
+    /// Makes `changes` to the rows that meet `condition`, and returns how many they are.
+    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+        let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
+        changed::<Db>(self.conn, update).await
+    }
+
+    /// Narrows a condition to the rows that nobody else has locked, so that one row never holds up the others.
+    pub(super) async fn unlocked(&mut self, condition: &str) -> sqlx::Result<String> {
+        let selection = format!("{condition} {}", Db::SKIP_LOCKED);
+        Ok(if Db::UPDATES_FROM_ITSELF {
+            format!("id IN (SELECT id FROM {} WHERE {selection})", self.table)
+        } else {
+            has_id(self.ids(&selection).await?)
+        })
+    }
+
+    /// Like [`update`](Self::update), for the rows that are [`unlocked`](Self::unlocked).
+    pub(super) async fn update_unlocked(
+        &mut self,
+        changes: &str,
+        condition: &str,
+    ) -> sqlx::Result<usize> {
+        let unlocked = self.unlocked(condition).await?;
+        self.update(changes, &unlocked).await
+    }
+}
+
+impl<Db: Dialect> fmt::Debug for StoredRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StoredRows").field(&self.table).finish()
+    }
+}
+
+pub(super) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
+    format!("id IN ({})", list(ids, |id| id.to_string()))
+}

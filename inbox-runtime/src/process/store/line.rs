@@ -1,0 +1,136 @@
+//! What waits to be stored, in order of arrival.
+//!
+//! A message that the database did not take stays in its place, and holds up its own aggregate only.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use inbox_core::{
+    Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, MessageId, Received, WaitingMessage,
+};
+
+use crate::model::{Job, Registered, Status};
+use crate::process::worker::Refusal;
+
+/// How many messages one insert takes, and how many bytes of several. MySQL limits a statement's size.
+const MOST: usize = 256;
+const MOST_BYTES: usize = 1 << 20;
+
+/// Where a message goes in the table.
+pub(super) struct Place<Db: InboxDatabase> {
+    pub(super) handler: Arc<Registered<Db>>,
+    pub(super) id: MessageId,
+    pub(super) aggregate: Option<Aggregate>,
+    pub(super) not_before: Option<SystemTime>,
+}
+
+impl<Db: InboxDatabase> Place<Db> {
+    pub(super) fn of(job: &Job<Db>) -> Result<Self, Refusal> {
+        let handler = job.handler.clone().map_err(Refusal::NoHandler)?;
+        let id = job.id(handler.spec.id).map_err(Refusal::NoId)?;
+        let key = job.route.ordering_key(&job.envelope, &handler);
+        if let (Some(by), None) = (handler.spec.order_by, &key) {
+            let text = format!(
+                "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
+                 producer or the option, or replay it to run it outside any order"
+            );
+            return Err(Refusal::Incomplete(DeadLetterReason::NoOrderingKey, text));
+        }
+        let not_before = handler
+            .spec
+            .not_before
+            .map_or(Ok(None), |place| job.envelope.not_before(place));
+        Ok(Self {
+            not_before: not_before.map_err(|why| {
+                Refusal::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
+            })?,
+            aggregate: key.as_deref().map(Aggregate::new),
+            handler,
+            id,
+        })
+    }
+}
+
+pub(super) struct Arrival<Db: InboxDatabase> {
+    pub(super) job: Job<Db>,
+    pub(super) place: Place<Db>,
+}
+
+impl<Db: InboxDatabase> Arrival<Db> {
+    pub(super) fn key(&self) -> ClaimKey<'_> {
+        ClaimKey {
+            consumer: self.place.handler.consumer.as_str(),
+            message_id: self.place.id.as_str(),
+        }
+    }
+
+    pub(super) fn received(&self) -> Received<'_> {
+        Received {
+            message: WaitingMessage {
+                key: self.key(),
+                source: &self.job.route.source,
+                envelope: &self.job.envelope,
+            },
+            aggregate: self.place.aggregate.as_ref(),
+            not_before: self.place.not_before,
+        }
+    }
+}
+
+pub(super) struct Line<Db: InboxDatabase>(Vec<Arrival<Db>>);
+
+impl<Db: InboxDatabase> Line<Db> {
+    pub(super) const fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    pub(super) fn push(&mut self, mut job: Job<Db>, place: Place<Db>) {
+        // No handler runs here, so a redelivery need not be alone.
+        job.group_limit = None;
+        self.0.push(Arrival { job, place });
+    }
+
+    /// Returns what is left of a batch.
+    pub(super) fn put_back(&mut self, batch: Vec<Arrival<Db>>) {
+        self.0.splice(..0, batch);
+    }
+
+    /// The next messages of one consumer, with different ids. Empty if none is due.
+    pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
+        self.0.retain(|arrival| !arrival.job.is_void());
+        let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
+        let (mut first, mut bytes) = (None, 0);
+        let joins = |Arrival { job, place }: &mut Arrival<Db>| {
+            let aggregate = job.ordering_key.map(|key| (place.handler.lane, key));
+            let may_go =
+                job.take_turn() && aggregate.is_none_or(|aggregate| !held_up.contains(&aggregate));
+            let fits = may_go && {
+                let (lane, most) =
+                    *first.get_or_insert((place.handler.lane, job.group_limit.unwrap_or(MOST)));
+                let has_room = ids.len() < most && bytes + job.envelope.payload.len() <= MOST_BYTES;
+                lane == place.handler.lane && (has_room || ids.is_empty())
+            };
+            if fits {
+                bytes += job.envelope.payload.len();
+            } else {
+                held_up.extend(aggregate);
+            }
+            fits && ids.insert(place.id.clone())
+        };
+        self.0.extract_if(.., joins).collect()
+    }
+
+    /// When a message that was not taken is tried again.
+    pub(super) fn next_try(&self) -> Option<Instant> {
+        let until = |arrival: &Arrival<Db>| match arrival.job.status {
+            Status::Waiting { until, .. } => Some(until),
+            _ => None,
+        };
+        self.0.iter().filter_map(until).min()
+    }
+
+    pub(super) fn into_jobs(self) -> impl Iterator<Item = Job<Db>> {
+        self.0.into_iter().map(|arrival| arrival.job)
+    }
+}

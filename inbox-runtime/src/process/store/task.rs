@@ -1,0 +1,181 @@
+//! Stores whatever waits, in one transaction for each consumer.
+//!
+//! The task is never dropped. After a crash the broker delivers again what was not acked, and what was committed is
+//! known then.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::{Aggregate, ErrorClass, InboxDatabase, Known, Session};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::line::{Arrival, Line, Place};
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::model::{Context, Finished, Job, Retry, Status};
+use crate::observe::Step;
+use crate::process::recover::{other_payload, refuse};
+use crate::process::steps::settle;
+use crate::process::worker::{RELEASE_AFTER, Worker, infrastructure, not_stored, record};
+use crate::wait::Taken;
+
+const STORING: &str = "storing the message";
+
+/// Runs until the shutdown. What is not stored by then goes to the queue, from where it is handed back.
+pub(crate) async fn run_store<Db: InboxDatabase>(
+    cx: Arc<Context<Db>>,
+    mut arrivals: UnboundedReceiver<Job<Db>>,
+) {
+    let _when_it_panics = cx.stop.clone().drop_guard();
+    let worker = &mut Worker::new(&cx, cx.concurrency.get());
+    let (mut line, mut jobs) = (Line::new(), Vec::new());
+    while let Some(turn) = cx.unless_stopped(cx.turn_to_write()).await {
+        jobs.extend(std::iter::from_fn(|| arrivals.try_recv().ok()));
+        for job in jobs.drain(..) {
+            admit(worker, &mut line, job).await;
+        }
+        let mut batch = line.next_batch();
+        while !batch.is_empty() {
+            store(worker, &mut batch).await;
+            line.put_back(batch);
+            batch = if cx.stop.is_cancelled() {
+                Vec::new()
+            } else {
+                line.next_batch()
+            };
+        }
+        drop(turn);
+        jobs.extend(
+            cx.unless_stopped(next(worker, &mut arrivals, line.next_try()))
+                .await
+                .flatten(),
+        );
+    }
+    arrivals.close();
+    line.into_jobs()
+        .chain(jobs)
+        .for_each(|job| cx.queue.push(job));
+    while let Some(job) = arrivals.recv().await {
+        cx.queue.push(job);
+    }
+    worker.rest().await;
+}
+
+/// Waits for the next arrival, but not beyond the next try.
+async fn next<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    arrivals: &mut UnboundedReceiver<Job<Db>>,
+    next_try: Option<Instant>,
+) -> Option<Job<Db>> {
+    if worker.session_time_left().is_zero() {
+        worker.rest().await;
+    }
+    let until = next_try.unwrap_or(Instant::now() + RELEASE_AFTER);
+    match tokio::time::timeout_at(until.into(), arrivals.recv()).await {
+        Ok(job) => job,
+        Err(_) if next_try.is_some() => None,
+        Err(_) => {
+            worker.rest().await;
+            arrivals.recv().await
+        }
+    }
+}
+
+/// Puts a job in line, or makes a dead letter of it.
+async fn admit<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, line: &mut Line<Db>, job: Job<Db>) {
+    match Place::of(&job) {
+        Ok(place) => line.push(job, place),
+        Err(why) => {
+            let jobs = refuse(worker, Taken::unowned(job), why).await;
+            settle(worker, jobs).await;
+            worker.flush().await;
+        }
+    }
+}
+
+/// Stores a batch, and acks and removes what is finished. A batch that fails comes again in halves.
+async fn store<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
+    let (cx, count) = (worker.cx, batch.len());
+    let answers = transact(worker, batch).await;
+    for (position, arrival) in batch.iter_mut().enumerate() {
+        let outcome = match answers.as_ref().map(|answers| answers[position]) {
+            Ok(None) => {
+                cx.hook.reach(Step::AfterStore, arrival.place.id.as_str());
+                if arrival.place.not_before.is_some() {
+                    cx.backlog.scheduled.notify_one();
+                }
+                Ok(Finished::Stored)
+            }
+            Ok(Some(known)) if known.has_other_payload => {
+                other_payload(worker, &arrival.job, arrival.key(), known).await
+            }
+            Ok(Some(_)) => Ok(Finished::Duplicate),
+            Err(_) if count > 1 => Err(Retry::Regroup(count.div_ceil(2))),
+            Err(retry) => Err(*retry),
+        };
+        record(&mut arrival.job, Some(&arrival.place.id), outcome);
+    }
+    // Also for duplicates: they may be our own, of a COMMIT that got no answer.
+    if answers.is_ok() {
+        cx.backlog.note_due(batch[0].key().consumer);
+    }
+    for finished in batch.extract_if(.., |arrival| arrival.job.status == Status::Finished) {
+        worker.unacked.push(finished.job);
+    }
+    worker.unacked.ack_if_durable().await;
+}
+
+/// Answers `None` for each message that it has stored.
+async fn transact<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    batch: &[Arrival<Db>],
+) -> Result<Vec<Option<Known>>, Retry> {
+    let cx = worker.cx;
+    let mut session = worker.session().await?;
+    let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
+    let error = match limited(limit, STORING, insert(cx, &mut session, batch)).await {
+        Ok(answers) => return worker.commit(session).await.and(Ok(answers)),
+        Err(error) => error,
+    };
+    let met_a_copy = error
+        .as_database_error()
+        .is_some_and(|error| error.is_unique_violation());
+    if met_a_copy || Db::classify(&error) == ErrorClass::Transient {
+        worker.roll_back(session).await;
+        return Err(Retry::Conflict);
+    }
+    Err(match batch {
+        // The first failure may be that of a connection which was lost while it idled.
+        [alone] if alone.job.uncounted_tries > 0 => not_stored(cx, &alone.job, STORING, &error),
+        _ => infrastructure(STORING, &error),
+    })
+}
+
+async fn insert<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    session: &mut Session<Db>,
+    batch: &[Arrival<Db>],
+) -> sqlx::Result<Vec<Option<Known>>> {
+    let consumer = batch[0].key().consumer;
+    let received: Vec<_> = batch.iter().map(Arrival::received).collect();
+    let keys: Vec<_> = received
+        .iter()
+        .filter_map(|one| one.aggregate.map(Aggregate::as_str))
+        .collect();
+    session.begin(&cx.begin).await?;
+    let mut rows = session.messages();
+    // A lock is a write, so this commit also flushes the claims by which it takes messages for duplicates.
+    if !keys.is_empty() || cx.settings.ack_after_flush {
+        rows.lock_order(consumer).await?;
+    }
+    let answers = rows.store(&received).await?;
+    if !keys.is_empty() {
+        rows.advance(consumer, &keys).await?;
+    }
+    if cx.settings.listen_notify && answers.contains(&None) {
+        Db::notify(rows, consumer).await?;
+    }
+    for arrival in batch {
+        cx.hook.reach(Step::BeforeStore, arrival.place.id.as_str());
+    }
+    Ok(answers)
+}

@@ -1,0 +1,39 @@
+//! Hears of messages that other processes have stored.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::InboxDatabase;
+
+use crate::model::Context;
+use crate::wait::backoff;
+
+/// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
+const LIFETIME: Duration = Duration::from_mins(3);
+
+/// Runs until the shutdown.
+pub(crate) async fn listen<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
+    let mut failures = 0_u32;
+    while !cx.stop.is_cancelled() {
+        let listening = Db::listen(&cx.pool, cx.layout.statements(), |heard| match heard {
+            Some(consumer) => cx.backlog.note_due(consumer),
+            // A poll finds what came while nobody listened.
+            None => {
+                failures = 0;
+                cx.backlog.scheduled.notify_one();
+            }
+        });
+        if let Some(Ok(lost)) = cx
+            .unless_stopped(tokio::time::timeout(LIFETIME, listening))
+            .await
+        {
+            failures = failures.saturating_add(1);
+            tracing::warn!(
+                failures,
+                error = lost.err().map(tracing::field::display),
+                "notifications cannot be received; polling goes on while that is tried again"
+            );
+            cx.pause(backoff::reconnect(failures)).await;
+        }
+    }
+}

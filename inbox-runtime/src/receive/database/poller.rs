@@ -1,0 +1,132 @@
+//! Asks the database what is due, and what time it is. With nothing to do that is one statement, which locks nothing.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerName, ErrorClass, InboxDatabase, StoredRows};
+
+use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::model::{Context, Registered};
+use crate::observe::Clock;
+use crate::wait::backoff;
+
+/// The shortest pause between two polls.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+
+pub(crate) struct Poller<Db: InboxDatabase> {
+    cx: Arc<Context<Db>>,
+    handlers: Vec<Arc<Registered<Db>>>,
+    /// Consumers that work again, and since when, until all their messages are woken.
+    recovered: HashMap<ConsumerName, Instant>,
+    /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
+    redated: Option<u64>,
+}
+
+impl<Db: InboxDatabase> Poller<Db> {
+    pub(crate) fn new(cx: Arc<Context<Db>>, handlers: Vec<Arc<Registered<Db>>>) -> Self {
+        Self {
+            cx,
+            handlers,
+            recovered: HashMap::new(),
+            redated: None,
+        }
+    }
+
+    /// Runs until the shutdown. A poll that it interrupts loses nothing.
+    pub(crate) async fn run(mut self) {
+        let cx = Arc::clone(&self.cx);
+        let mut failures = 0_u32;
+        while let Some(polled) = cx
+            .unless_stopped(limited(STATEMENT_LIMIT, "the poll", self.poll()))
+            .await
+        {
+            let pause = match polled {
+                Ok(next) => {
+                    failures = 0;
+                    cx.monitor.database().note_up();
+                    next.min(cx.settings.poll_interval)
+                }
+                // SQLite's one writer is busy.
+                Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+                    cx.settings.poll_interval
+                }
+                Err(error) => {
+                    failures = failures.saturating_add(1);
+                    cx.monitor.database().note_down(&error);
+                    tracing::warn!(
+                        failures,
+                        error = &error as &dyn std::error::Error,
+                        "the messages that wait in the database cannot be read; trying again"
+                    );
+                    backoff::reconnect(failures)
+                }
+            };
+            cx.pause(SHORTEST_PAUSE).await;
+            tokio::select! {
+                _ = cx.pause(pause.saturating_sub(SHORTEST_PAUSE)) => {}
+                () = cx.backlog.scheduled.notified() => {}
+            }
+        }
+    }
+
+    /// Notes what is due, and returns how long until more is.
+    async fn poll(&mut self) -> sqlx::Result<Duration> {
+        let cx = Arc::clone(&self.cx);
+        let lanes = &cx.backlog.lanes;
+        let consumers: Vec<_> = lanes.iter().map(|lane| lane.consumer.clone()).collect();
+        let mut conn = ClosedUnlessDone::new(cx.pool.acquire().await?);
+        let mut rows = StoredRows::<Db>::new(&mut conn.conn, cx.layout.statements());
+        let found = rows.poll(&consumers).await?;
+        cx.clock.note(found.now);
+        for (lane, _) in lanes
+            .iter()
+            .zip(found.are_due)
+            .filter(|(_, is_due)| *is_due)
+        {
+            cx.backlog.note_due(lane.name());
+        }
+        if found.has_stale {
+            cx.backlog.note_stale();
+        }
+        let may_have_changed = self.wake(&mut rows).await? | self.redate(&mut rows).await?;
+        conn.done();
+        let at_once = may_have_changed.then_some(Duration::ZERO);
+        Ok(at_once.or(found.next_due).unwrap_or(Duration::MAX))
+    }
+
+    /// Makes due what waits for a handler that works again, a part with each poll. Returns whether there was one.
+    async fn wake(&mut self, rows: &mut StoredRows<'_, Db>) -> sqlx::Result<bool> {
+        for handler in &self.handlers {
+            if let Some(since) = handler.recovery.take(Instant::now()) {
+                let latest = self
+                    .recovered
+                    .entry(handler.consumer.clone())
+                    .or_insert(since);
+                *latest = since.max(*latest);
+            }
+        }
+        // After an error the rest comes when it is due.
+        let recovered = std::mem::take(&mut self.recovered);
+        for (consumer, since) in &recovered {
+            if rows.wake(consumer, since.elapsed()).await? {
+                self.recovered.insert(consumer.clone(), *since);
+            }
+        }
+        Ok(!recovered.is_empty())
+    }
+
+    /// Corrects dates after a jump of the clock, a part with each poll. Returns whether there was one.
+    async fn redate(&mut self, rows: &mut StoredRows<'_, Db>) -> sqlx::Result<bool> {
+        let jumps = Some(self.cx.clock.jumps());
+        let has_jumped = self.redated != jumps;
+        if has_jumped
+            && !rows
+                .redate(Clock::TOLERANCE, self.cx.settings.lease)
+                .await?
+        {
+            self.redated = jumps;
+        }
+        Ok(has_jumped)
+    }
+}
