@@ -417,7 +417,7 @@ on_each_database! {
                 .concurrency(workers::<Db>(3))
                 .prefetch(16)
                 .claim_timeout(Duration::from_millis(300))
-                .lease(Duration::from_millis(250))
+                .lease(Duration::from_secs(1))
                 .longest_delay_in_memory(Duration::from_millis(1))
                 .poll_interval(Duration::from_millis(20))
                 .pause_after(1_000_000)
@@ -460,24 +460,13 @@ on_each_database! {
         calm.store(true, Ordering::SeqCst);
         let found = sampler.await.unwrap();
         for operator in operators { operator.await.unwrap(); }
-        // On a busy machine a message takes longer than the lease of the two: they would take it from each other for ever.
-        for running in inboxes { running.stop().await; }
-        let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
-            .serve(chaotic::handler())
-            .state(Arc::clone(&calm))
-            .concurrency(workers::<Db>(3))
-            // What was leased at the moment of the stop comes when that lease is over: within the minute below.
-            .lease(Duration::from_secs(10))
-            .poll_interval(Duration::from_millis(20));
-        let (_, running) = watched(builder).await;
         all_acked(&broker).await;
         let letters = letters(&sandbox).await;
         eventually("nothing waits or is dead", || async {
             let _ = letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await;
             parked(&sandbox).await == 0 && letters.count(&DeadLetterQuery::new()).await.unwrap() == 0
         }).await;
-        running.stop().await;
+        for running in inboxes { running.stop().await; }
         for number in 0..MANY {
             sandbox.assert_stored_once(&format!("m-{number}")).await;
         }

@@ -71,35 +71,25 @@ async fn nothing_waits<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     .await;
 }
 
-/// How one session keeps all others from changing the messages that wait, and how that is over.
-trait Holding {
-    const HOLD: &str;
-    const LET_GO: &str;
-
+trait Refusing {
     /// From then on no message goes back to where it waited, until [`Self::ALLOW`].
     const REFUSE: &str;
     const ALLOW: &str = "DROP TRIGGER refuse";
 }
 
-impl Holding for sqlx::Postgres {
-    const HOLD: &str = "BEGIN; LOCK TABLE inbox_messages IN SHARE MODE";
-    const LET_GO: &str = "ROLLBACK";
+impl Refusing for sqlx::Postgres {
     const REFUSE: &str = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
         RAISE disk_full; END $$; CREATE TRIGGER refuse BEFORE UPDATE ON inbox_messages FOR EACH ROW \
         WHEN (new.status = 'pending') EXECUTE FUNCTION refuse()";
     const ALLOW: &str = "DROP TRIGGER refuse ON inbox_messages";
 }
 
-impl Holding for sqlx::MySql {
-    const HOLD: &str = "LOCK TABLES inbox_messages READ";
-    const LET_GO: &str = "UNLOCK TABLES";
+impl Refusing for sqlx::MySql {
     const REFUSE: &str = "CREATE TRIGGER refuse BEFORE UPDATE ON inbox_messages FOR EACH ROW \
         IF new.status = 'pending' THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1021; END IF";
 }
 
-impl Holding for sqlx::Sqlite {
-    const HOLD: &str = "BEGIN IMMEDIATE";
-    const LET_GO: &str = "ROLLBACK";
+impl Refusing for sqlx::Sqlite {
     const REFUSE: &str = "CREATE TRIGGER refuse BEFORE UPDATE ON inbox_messages \
         WHEN new.status = 'pending' BEGIN SELECT RAISE(ABORT, 'not now'); END";
 }
@@ -331,41 +321,14 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_is_leased_at_the_moment_of_a_stop_is_another_ones_at_once() {
+    async fn a_message_that_is_leased_at_the_moment_of_a_stop_is_given_back_even_if_that_fails_at_first() {
         let (sandbox, script) = with_one_that_waits().await;
-        // Left by a process that died, because those are looked for first.
-        let taken = "UPDATE inbox_messages SET status = 'processing', claimed_by = 'somebody', claim_token = 'gone', \
-                     claimed_at = '2000-01-01 00:00:00'";
-        Db::run(&sandbox.pool, taken).await;
-        let mut holding = sandbox.pool.acquire().await.unwrap();
-        sqlx::raw_sql(<Db as Holding>::HOLD).execute(&mut *holding).await.unwrap();
-        let running = start(&sandbox, &MemoryBroker::new(), &script, charge::handler(), |builder| {
-            builder.lease(LONG)
-        })
-        .await;
-        Db::until_one_waits(&sandbox.pool).await;
-        let stopping = tokio::spawn(running.stop());
-        // So that the stop comes first, which is nowhere to be seen.
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        sqlx::raw_sql(<Db as Holding>::LET_GO).execute(&mut *holding).await.unwrap();
-        drop(holding);
-        let stopped = stopping.await.unwrap();
-        assert_eq!(stopped.handed_back, 1, "it was not leased, or nobody gave it back");
-        is_tried_by_another_process(&sandbox, &script).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_cannot_be_given_back_at_once_is_before_the_inbox_has_stopped() {
-        let (sandbox, script) = with_one_that_waits().await;
-        Db::run(&sandbox.pool, <Db as Holding>::REFUSE).await;
-        // Another message is before it, and the only worker does not get on with that one.
-        let broker = MemoryBroker::new();
-        broker.publish("orders", order("m-0"));
+        Db::run(&sandbox.pool, <Db as Refusing>::REFUSE).await;
         let goes_on = Arc::new(AtomicBool::new(false));
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
+        let running = start(&sandbox, &MemoryBroker::new(), &script, charge::handler(), |builder| {
             let goes_on = Arc::clone(&goes_on);
-            builder.lease(LONG).concurrency(1).on_step(move |step, id| {
-                if step == PathStep::BeforeClaim && id == "m-0" {
+            builder.lease(LONG).on_step(move |step, _| {
+                if step == PathStep::AfterLease {
                     wait_for(&goes_on);
                 }
             })
@@ -374,10 +337,12 @@ on_each_database! {
         let leased = "SELECT count(*) FROM inbox_messages WHERE status = 'processing'";
         eventually("it is leased", || async { Db::number(&sandbox.pool, leased).await == 1 }).await;
         let stopping = tokio::spawn(running.stop());
+        // So that the stop comes first, and then a refusal. Neither is anywhere to be seen.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        Db::run(&sandbox.pool, <Db as Holding>::ALLOW).await;
         goes_on.store(true, Ordering::SeqCst);
-        stopping.await.unwrap();
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        Db::run(&sandbox.pool, <Db as Refusing>::ALLOW).await;
+        assert_eq!(stopping.await.unwrap().handed_back, 1);
         is_tried_by_another_process(&sandbox, &script).await;
     }
 

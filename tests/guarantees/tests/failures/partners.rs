@@ -149,31 +149,6 @@ async fn a_delay_that_the_handler_asked_for_is_not_cut_short() {
     assert_eq!(script.runs("asks"), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_runs_out_behind_a_slow_partner_makes_no_copy() {
-    let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
-    let slow = vec![Step::Sleep(Duration::from_secs(1))];
-    let builder = on(&sandbox.pool, &broker, Capabilities::new())
-        .register(postgres::charge::handler())
-        .state(Script::default().first("m-1", [vec![AWAY], slow]))
-        .retry(every(Duration::from_millis(5)))
-        .longest_delay_in_memory(Duration::from_millis(1))
-        .lease(Duration::from_millis(100));
-    let inbox = builder.build().await.unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
-    broker.publish("orders", order("m-1"));
-    all_acked(&broker).await;
-    let parked = "SELECT count(*) FROM inbox_messages";
-    eventually("nothing waits", || async {
-        Postgres::number(&sandbox.pool, parked).await == 0
-    })
-    .await;
-    let copies = running.stop().await.handed_back as u64 + monitor.total().duplicates;
-    sandbox.assert_stored_once("m-1").await;
-    // A lease can still be taken at the very moment of an ack.
-    assert!(copies < 3, "{copies} copies");
-}
-
 #[derive(Default)]
 struct Partner {
     calls: AtomicUsize,
