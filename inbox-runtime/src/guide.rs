@@ -5,10 +5,12 @@
 //! 3. [Sources and message ids](sources): brokers, and what makes two deliveries the same message.
 //! 4. [Failures](failures): retries, parking, dead letters.
 //! 5. [Order and throughput](throughput): workers, ordering keys, shared transactions, batches.
-//! 6. [Retention](retention): how long a message is remembered.
-//! 7. [Databases](databases): tables, durability, poolers, what differs between them.
-//! 8. [Running in production](production): start, shutdown, monitoring, all settings.
-//! 9. [Glossary](glossary).
+//! 6. [Stored mode](stored_mode): slow handlers, order through failures, replay.
+//! 7. [Retention](retention): how long a message is remembered.
+//! 8. [Databases](databases): tables, durability, poolers, what differs between them.
+//! 9. [Running in production](production): start, shutdown, monitoring, all settings.
+//!
+//! The [glossary] explains the words.
 
 // The examples need these features; without them they are shown but not tested.
 #![cfg(any(
@@ -36,14 +38,17 @@ pub mod failures {}
 #[doc = include_str!("../docs/guide/5-throughput.md")]
 pub mod throughput {}
 
-#[doc = include_str!("../docs/guide/6-retention.md")]
+#[doc = include_str!("../docs/guide/6-stored-mode.md")]
+pub mod stored_mode {}
+
+#[doc = include_str!("../docs/guide/7-retention.md")]
 pub mod retention {}
 
-#[doc = include_str!("../docs/guide/7-databases.md")]
+#[doc = include_str!("../docs/guide/8-databases.md")]
 pub mod databases {}
 
-#[doc = include_str!("../docs/guide/8-production.md")]
+#[doc = include_str!("../docs/guide/9-production.md")]
 pub mod production {}
 
-#[doc = include_str!("../docs/guide/9-glossary.md")]
+#[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}
