@@ -18,6 +18,7 @@
     all(
         feature = "postgres",
         feature = "rabbitmq",
+        feature = "cron",
         feature = "kafka",
         feature = "nats"
     )

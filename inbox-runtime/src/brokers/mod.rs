@@ -3,6 +3,7 @@
 //! | adapter | feature | for |
 //! |---|---|---|
 //! | [`MemoryBroker`] | always there | tests, examples, queues that may die with the process |
+//! | `Cron` | `cron` | work by the clock: the ticks of a schedule, without any broker |
 //! | `Kafka` | `kafka` | Apache Kafka, as a member of a consumer group |
 //! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
 //! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
@@ -13,6 +14,8 @@
 // Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
 // `docs/adapters.md` to add one.
 mod common;
+#[cfg(feature = "cron")]
+mod cron;
 #[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
 mod endpoint;
 #[cfg(feature = "kafka")]
@@ -23,6 +26,9 @@ mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 
+#[cfg(feature = "cron")]
+#[cfg_attr(docsrs, doc(cfg(feature = "cron")))]
+pub use cron::{Cron, Tick};
 #[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
 pub use endpoint::Endpoint;
 #[cfg(feature = "kafka")]

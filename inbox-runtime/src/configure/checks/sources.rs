@@ -143,7 +143,8 @@ pub(super) fn id_spaces(
         if fed_by.len() > 1 && !all_scoped && !all_shared {
             problems.push(format!(
                 "consumer `{consumer}` is fed by several sources ({}): if one id means the same message in all of \
-                 them, add `.shared_id_space([{}])`; if not, give each an `.id_scope(..)` or use `id = \"cloudevents\"`",
+                 them, add `.shared_id_space([{}])`; if not, give each an `.id_scope(..)` or use `id = \"cloudevents\"`; \
+                 if it is meant for one of them, name that in its `from`",
                 list(fed_by.iter().copied()),
                 fed_by.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
             ));

@@ -13,3 +13,4 @@ mod neighbours;
 mod ordering;
 mod producers;
 mod shared_transactions;
+mod ticks;

@@ -1,0 +1,151 @@
+//! Delivers ticks as they become due, and again when they are handed back.
+
+use std::collections::{BTreeSet, HashMap};
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use inbox_core::{
+    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+};
+use jiff::Timestamp;
+use tokio::sync::Notify;
+
+use super::cursor::Cursor;
+use super::message;
+use crate::brokers::common::{lock, next_token};
+
+pub(super) fn open(cursor: Cursor, prefetch: NonZeroUsize, now: Timestamp) -> Assignment {
+    let settler = Arc::new(Settler::default());
+    let ticker = Ticker {
+        cursor,
+        prefetch,
+        opened_at: now,
+        is_stopped: false,
+        settler: Arc::clone(&settler),
+    };
+    Assignment {
+        deliveries: Box::new(ticker),
+        settle: settler,
+    }
+}
+
+struct Ticker {
+    cursor: Cursor,
+    prefetch: NonZeroUsize,
+    opened_at: Timestamp,
+    is_stopped: bool,
+    settler: Arc<Settler>,
+}
+
+#[derive(Default)]
+struct Settler {
+    unacked: Mutex<Unacked>,
+    settled: Notify,
+}
+
+#[derive(Default)]
+struct Unacked {
+    /// By the number of the token.
+    delivered: HashMap<u64, Timestamp>,
+    handed_back: BTreeSet<Timestamp>,
+}
+
+impl Ticker {
+    fn take(&mut self, now: Timestamp) -> Option<Delivery> {
+        let mut unacked = lock(&self.settler.unacked);
+        if unacked.delivered.len() >= self.prefetch.get() {
+            return None;
+        }
+        let again = unacked.handed_back.pop_first();
+        let at = again.or_else(|| self.cursor.take(now))?;
+        let token = next_token();
+        unacked.delivered.insert(token.number(), at);
+        // A tick from before the start may be what ended the last process, and then its start must be counted.
+        let is_redelivered = again.is_some() || at <= self.opened_at;
+        Some(
+            Delivery::new(message::envelope(&self.cursor.name, at), token)
+                .redelivered(is_redelivered),
+        )
+    }
+}
+
+#[async_trait]
+impl Deliveries for Ticker {
+    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
+        if self.is_stopped {
+            return Ok(None);
+        }
+        loop {
+            let now = Timestamp::now();
+            if let Some(delivery) = self.take(now) {
+                return Ok(Some(delivery));
+            }
+            tokio::select! {
+                () = tokio::time::sleep(self.cursor.wait(now)) => {}
+                () = self.settler.settled.notified() => {}
+            }
+        }
+    }
+
+    async fn stop(&mut self) {
+        self.is_stopped = true;
+    }
+}
+
+#[async_trait]
+impl Settle for Settler {
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        let mut unacked = lock(&self.unacked);
+        let settle = |(token, verdict): (SettleToken, Verdict)| {
+            let at = unacked
+                .delivered
+                .remove(&token.number())
+                .ok_or(SettleError::Gone)?;
+            if verdict != Verdict::Ack {
+                unacked.handed_back.insert(at);
+            }
+            Ok(())
+        };
+        let answers = verdicts.into_iter().map(settle).collect();
+        self.settled.notify_one();
+        answers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::brokers::common::HAND_BACK;
+    use crate::brokers::cron::schedule::Schedule;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_prefetch_holds_and_a_hand_back_comes_again() {
+        // Opened between the first two ticks that there ever were.
+        let opened_at = "1970-01-01T01:30Z".parse().unwrap();
+        let schedule = Schedule::new("@hourly", "UTC").unwrap();
+        let cursor = Cursor::new("settle".into(), schedule, Duration::MAX, opened_at);
+        let Assignment {
+            mut deliveries,
+            settle,
+        } = open(cursor, NonZeroUsize::MIN, opened_at);
+        let mut delivery = deliveries.next().await.unwrap().unwrap();
+        for (id, is_redelivered, verdict) in [
+            ("settle@1970-01-01T01:00Z", true, Verdict::Ack),
+            ("settle@1970-01-01T02:00Z", false, HAND_BACK),
+            ("settle@1970-01-01T02:00Z", true, Verdict::Ack),
+            ("settle@1970-01-01T03:00Z", false, Verdict::Ack),
+        ] {
+            assert_eq!(delivery.envelope.id.unwrap(), id);
+            assert_eq!(delivery.redelivered, is_redelivered, "{id}");
+            let mut next = deliveries.next();
+            assert!((&mut next).now_or_never().is_none(), "beyond the prefetch");
+            assert!(settle.settle(vec![(delivery.token, verdict)]).await[0].is_ok());
+            delivery = next.now_or_never().expect("woken").unwrap().unwrap();
+        }
+    }
+}

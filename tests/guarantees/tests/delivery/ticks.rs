@@ -1,0 +1,77 @@
+//! Every instance sends every tick of a schedule, and one books it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use inbox_guarantees::{
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+};
+use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
+use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+
+fn second(time: SystemTime) -> i64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap();
+    since.as_secs().try_into().unwrap()
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "inline", from = "clock", on = "settle")]
+    async fn inline(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, OrderPlaced { account: "acc-1".into(), amount: second(tick.at) }, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "stored", from = "clock", mode = "stored", order_by = "key", not_before = "payload:/at")]
+    async fn stored(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, OrderPlaced { account: "acc-2".into(), amount: second(tick.at) }, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "billing", from = "orders")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_instances_book_each_tick_once_in_either_mode() {
+        let db = Db::fresh(2).await;
+        let broker = MemoryBroker::new();
+        let mut instances = Vec::new();
+        for _ in 0..2 {
+            let inbox = Inbox::builder(db.another_pool(8).await)
+                .source("clock", Cron::new("settle", "* * * * * *").catch_up(Duration::from_secs(30)))
+                .source("orders", broker.queue("orders"))
+                .register(inline::handler())
+                .register(stored::handler())
+                .register(charge::handler())
+                .dead_letter_collisions();
+            instances.push(Running::start(inbox.build().await.unwrap()));
+        }
+        broker.publish("orders", order("m-1"));
+
+        // Eight ticks that are caught up, and two that are still to come.
+        let now = second(SystemTime::now());
+        let bookings = format!("FROM ledger WHERE amount BETWEEN {} AND {}", now - 7, now + 2);
+        let distinct = format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");
+        eventually("both consumers have booked ten ticks", || async { Db::number(&db.pool, &distinct).await == 20 }).await;
+        all_acked(&broker).await;
+        for instance in instances {
+            instance.stop().await;
+        }
+
+        assert_eq!(Db::number(&db.pool, &format!("SELECT count(*) {bookings}")).await, 20);
+        assert_eq!(db.ledger_rows("m-1").await, 1);
+        assert_eq!(db.dead_letters().await, [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_catch_up_beyond_the_retention_is_refused_with_the_other_mistakes() {
+        let db = Db::fresh(8).await;
+        let cron = Cron::new("settle", "nightly").time_zone("Berlin").catch_up(Duration::from_hours(30 * 24));
+        let built = Inbox::builder(db.pool.clone()).source("clock", cron).register(inline::handler()).build().await;
+        let refused = built.unwrap_err().to_string();
+        for part in ["\"nightly\"", "\"Berlin\"", "(`catch_up`), but the retention"] {
+            assert!(refused.contains(part), "{part}: {refused}");
+        }
+    }
+}
