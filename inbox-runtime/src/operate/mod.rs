@@ -1,9 +1,12 @@
 //! What is done to the tables beside the way of a delivery: migrations, the purge, an operator's acts.
 
+mod access;
 pub mod dead_letters;
+mod error;
 mod migrate;
 mod purge;
 
+pub use error::OperatorError;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;
 pub use purge::PurgePolicy;

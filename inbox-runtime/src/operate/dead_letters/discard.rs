@@ -2,9 +2,10 @@
 
 use inbox_core::{DeadLetterEntry, InboxDatabase, Session};
 
-use super::change::{check_name, commit, key_of, log, release};
-use super::error::DeadLetterError;
+use super::change::{key_of, log};
 use super::store::DeadLetters;
+use crate::operate::access::{check_name, commit};
+use crate::operate::error::{OperatorError, Subject};
 
 /// What was discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,17 +24,15 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Errors
     ///
-    /// [`DeadLetterError::Unknown`], or a database error.
-    pub async fn discard(&self, id: i64, by: &str) -> Result<Discarded, DeadLetterError> {
+    /// [`OperatorError::Unknown`], or a database error.
+    pub async fn discard(&self, id: i64, by: &str) -> Result<Discarded, OperatorError> {
         check_name(by)?;
-        let mut session = None;
         let discarded = self
-            .change(&mut session, id, |this, session| {
-                Box::pin(this.try_discard(session, id))
+            .access
+            .change(Subject::DeadLetter(id), |session, _| {
+                Box::pin(self.try_discard(session, id))
             })
-            .await;
-        release(session).await;
-        let discarded = discarded?;
+            .await?;
         log(&discarded.entry, by, "a dead letter was discarded");
         Ok(discarded)
     }
@@ -42,8 +41,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         session: &mut Session<Db>,
         id: i64,
-    ) -> Result<Discarded, DeadLetterError> {
-        let statements = self.statements();
+    ) -> Result<Discarded, OperatorError> {
+        let statements = self.access.statements();
         let entry = self.find(session, id).await?;
         // After a replay, the counted failures belong to the replayed message.
         let key = key_of(&entry).filter(|_| entry.is_open());
@@ -53,7 +52,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             None => false,
         };
         if !is_claimed {
-            self.begin(session).await?;
+            self.access.begin(session).await?;
         }
         let mut forgot_failures = false;
         // Another open entry under this id still needs them to block its message.
@@ -67,17 +66,17 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         // A failed replay may have reopened the entry since it was read: then it is the only copy of the message.
         let now = Db::lock_dead_letter(session.tx(), statements, id)
             .await?
-            .ok_or(DeadLetterError::Unknown { id })?;
+            .ok_or(OperatorError::Unknown { id })?;
         if now.is_open() != entry.is_open() {
-            return Err(DeadLetterError::Changed { id });
+            return Err(OperatorError::Changed { id });
         }
         if !Db::remove_dead_letter(session.tx(), statements, id).await? {
-            return Err(DeadLetterError::Unknown { id });
+            return Err(OperatorError::Unknown { id });
         }
         if let Some(key) = key.filter(|_| is_claimed) {
             session.withdraw_claim(key).await?;
         }
-        commit(session, id).await?;
+        commit(session, Subject::DeadLetter(id)).await?;
         Ok(Discarded {
             entry,
             forgot_failures,

@@ -13,7 +13,7 @@
 //!
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
-//! # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::dead_letters::DeadLetterError> {
+//! # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::OperatorError> {
 //! use inbox_runtime::Tables;
 //! use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetterReason, DeadLetters, Replay};
 //!
@@ -51,14 +51,12 @@
 
 mod change;
 mod discard;
-mod error;
 mod read;
 mod replay;
 mod replay_all;
 mod store;
 
 pub use discard::Discarded;
-pub use error::DeadLetterError;
 pub use read::DeadLetterPage;
 pub use replay::Replay;
 pub use replay_all::{ReplayTotals, ReplayedPage};

@@ -2,9 +2,10 @@
 
 use inbox_core::{DeadLetterEntry, DeadLetterReason, InboxDatabase, MessageId, Session};
 
-use super::change::{check_name, commit, key_of, log, release};
-use super::error::DeadLetterError;
+use super::change::{key_of, log};
 use super::store::DeadLetters;
+use crate::operate::access::{check_name, commit, release};
+use crate::operate::error::{OperatorError, Subject};
 
 /// The result of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -28,10 +29,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Errors
     ///
-    /// Refused are entries whose message has no usable id ([`DeadLetterError::NoUsableId`]), those whose claim stays,
-    /// so that they need [`replay_anyway`](Self::replay_anyway) ([`DeadLetterError::NeedsForce`]), and those beside
-    /// which another entry is open for the same message id ([`DeadLetterError::Beside`]).
-    pub async fn replay(&self, id: i64, by: &str) -> Result<Replay, DeadLetterError> {
+    /// Refused are entries whose message has no usable id ([`OperatorError::NoUsableId`]), those whose claim stays,
+    /// so that they need [`replay_anyway`](Self::replay_anyway) ([`OperatorError::NeedsForce`]), and those beside
+    /// which another entry is open for the same message id ([`OperatorError::Beside`]).
+    pub async fn replay(&self, id: i64, by: &str) -> Result<Replay, OperatorError> {
         self.replay_one(id, by, Force::No).await
     }
 
@@ -47,12 +48,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Errors
     ///
-    /// As for [`replay`](Self::replay), without [`DeadLetterError::NeedsForce`].
-    pub async fn replay_anyway(&self, id: i64, by: &str) -> Result<Replay, DeadLetterError> {
+    /// As for [`replay`](Self::replay), without [`OperatorError::NeedsForce`].
+    pub async fn replay_anyway(&self, id: i64, by: &str) -> Result<Replay, OperatorError> {
         self.replay_one(id, by, Force::Yes).await
     }
 
-    async fn replay_one(&self, id: i64, by: &str, force: Force) -> Result<Replay, DeadLetterError> {
+    async fn replay_one(&self, id: i64, by: &str, force: Force) -> Result<Replay, OperatorError> {
         check_name(by)?;
         let mut session = None;
         let replay = self.replay_in(&mut session, id, by, force).await;
@@ -66,11 +67,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         id: i64,
         by: &str,
         force: Force,
-    ) -> Result<Replay, DeadLetterError> {
-        self.change(session, id, |this, session| {
-            Box::pin(this.try_replay(session, id, by, force))
-        })
-        .await
+    ) -> Result<Replay, OperatorError> {
+        self.access
+            .change_in(session, Subject::DeadLetter(id), |session, _| {
+                Box::pin(self.try_replay(session, id, by, force))
+            })
+            .await
     }
 
     /// Claims the message first and withdraws the claim at the end: no copy can be in flight meanwhile, and only the claim
@@ -81,8 +83,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         id: i64,
         by: &str,
         force: Force,
-    ) -> Result<Replay, DeadLetterError> {
-        let statements = self.statements();
+    ) -> Result<Replay, OperatorError> {
+        let statements = self.access.statements();
         let entry = self.find(session, id).await?;
         refuse(&entry, force)?;
         let key = key_of(&entry);
@@ -98,20 +100,20 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 }
             }
             Some(key) => {
-                self.begin(session).await?;
+                self.access.begin(session).await?;
                 session.delete_claim(key).await?;
             }
-            None => self.begin(session).await?,
+            None => self.access.begin(session).await?,
         }
         if let Some(key) = key {
             if let Some(other) = Db::dead_letter_beside(session.tx(), statements, key, id).await? {
-                return Err(DeadLetterError::Beside { id, other });
+                return Err(OperatorError::Beside { id, other });
             }
             Db::forget_counted(session.tx(), statements, key).await?;
         }
         let locked = Db::lock_dead_letter(session.tx(), statements, id)
             .await?
-            .ok_or(DeadLetterError::Unknown { id })?;
+            .ok_or(OperatorError::Unknown { id })?;
         refuse(&locked, force)?;
         if !Db::queue_dead_letter(session.tx(), statements, id).await? {
             log(
@@ -128,7 +130,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Some(key) => drop(session.delete_claim(key).await?),
             None => {}
         }
-        commit(session, id).await?;
+        commit(session, Subject::DeadLetter(id)).await?;
         log(&entry, by, "a dead letter was queued for replay");
         Ok(Replay::Queued)
     }
@@ -142,7 +144,7 @@ pub(super) enum Force {
 }
 
 /// Refuses an entry that has no usable id, or that needs force.
-fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), DeadLetterError> {
+fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), OperatorError> {
     let id = entry.id;
     let reason = entry.reason.parse::<DeadLetterReason>().ok();
     if let Some(consumer) = &entry.consumer {
@@ -152,7 +154,7 @@ fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), DeadLetterError> 
             (Some(id), _) => MessageId::new(id).err().map(|error| error.to_string()),
         };
         if let Some(problem) = problem {
-            return Err(DeadLetterError::NoUsableId {
+            return Err(OperatorError::NoUsableId {
                 id,
                 consumer: consumer.clone(),
                 problem,
@@ -162,7 +164,7 @@ fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), DeadLetterError> 
     match reason {
         // After a replay by force, the claim is there only if that was processed.
         Some(reason) if reason.leaves_claim() && entry.is_open() && force == Force::No => {
-            Err(DeadLetterError::NeedsForce {
+            Err(OperatorError::NeedsForce {
                 id,
                 reason,
                 why: if reason == DeadLetterReason::HandlerCommitted {

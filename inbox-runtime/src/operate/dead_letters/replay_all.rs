@@ -2,10 +2,10 @@
 
 use inbox_core::{DeadLetterOrder, DeadLetterQuery, InboxDatabase};
 
-use super::change::{check_name, release};
-use super::error::DeadLetterError;
 use super::replay::{Force, Replay};
 use super::store::DeadLetters;
+use crate::operate::access::{check_name, release};
+use crate::operate::error::OperatorError;
 
 /// The running totals of [`DeadLetters::replay_all`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -22,7 +22,7 @@ pub struct ReplayTotals {
 }
 
 impl ReplayTotals {
-    fn count(&mut self, replay: &Result<Replay, DeadLetterError>) {
+    fn count(&mut self, replay: &Result<Replay, OperatorError>) {
         *match replay {
             Ok(Replay::Queued) => &mut self.queued,
             Ok(Replay::AlreadyQueued) => &mut self.already_queued,
@@ -39,7 +39,7 @@ pub struct ReplayedPage<'a> {
     /// All pages so far, this one included.
     pub totals: ReplayTotals,
     /// The entries of this page and the result of each replay.
-    pub entries: &'a [(i64, Result<Replay, DeadLetterError>)],
+    pub entries: &'a [(i64, Result<Replay, OperatorError>)],
 }
 
 impl<Db: InboxDatabase> DeadLetters<Db> {
@@ -55,7 +55,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         query: &DeadLetterQuery,
         by: &str,
         mut progress: impl FnMut(&ReplayedPage<'_>) + Send,
-    ) -> Result<ReplayTotals, DeadLetterError> {
+    ) -> Result<ReplayTotals, OperatorError> {
         check_name(by)?;
         let mut totals = ReplayTotals::default();
         let newest = query

@@ -14,12 +14,12 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{
-    DeadLetterError, DeadLetterOrder, DeadLetterPage, DeadLetterQuery, DeadLetterReason,
-    DeadLetterState, DeadLetters, Replay,
+    DeadLetterOrder, DeadLetterPage, DeadLetterQuery, DeadLetterReason, DeadLetterState,
+    DeadLetters, Replay,
 };
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables, Tx,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, RetryPolicy, State,
+    Tables, Tx, inbox_handler,
 };
 use sqlx::Database as _;
 
@@ -457,7 +457,7 @@ on_each_database! {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
             let error = dead_letters.replay(id, "ada").await.unwrap_err();
-            assert!(matches!(error, DeadLetterError::NeedsForce { .. }), "{error:?}");
+            assert!(matches!(error, OperatorError::NeedsForce { .. }), "{error:?}");
             for word in [&id.to_string(), reason.as_str(), "replay_anyway"] {
                 assert!(error.to_string().contains(word), "{error}");
             }
@@ -504,7 +504,7 @@ on_each_database! {
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
             for refused in [dead_letters.replay(id, "ada").await, dead_letters.replay_anyway(id, "ada").await] {
                 let error = refused.unwrap_err();
-                assert!(matches!(error, DeadLetterError::NoUsableId { .. }), "{error:?}");
+                assert!(matches!(error, OperatorError::NoUsableId { .. }), "{error:?}");
                 for word in [words, "billing", "discard", &id.to_string()] {
                     assert!(error.to_string().contains(word), "{error}");
                 }
@@ -542,7 +542,7 @@ on_each_database! {
         for (id, other) in [(first, second), (second, first)] {
             for refused in [dead_letters.replay(id, "ada").await, dead_letters.replay_anyway(id, "ada").await] {
                 let error = refused.unwrap_err();
-                assert!(matches!(error, DeadLetterError::Beside { .. }), "{error:?}");
+                assert!(matches!(error, OperatorError::Beside { .. }), "{error:?}");
                 assert!(error.to_string().contains(&other.to_string()), "{error}");
             }
         }
@@ -574,7 +574,7 @@ on_each_database! {
             dead_letters.show(id).await.map(drop).unwrap_err(),
             dead_letters.replay(id, "ada").await.map(drop).unwrap_err(),
         ] {
-            assert!(matches!(error, DeadLetterError::Unknown { id: unknown } if unknown == id), "{error:?}");
+            assert!(matches!(error, OperatorError::Unknown { id: unknown } if unknown == id), "{error:?}");
             assert!(error.to_string().contains(&id.to_string()), "{error}");
         }
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -662,7 +662,7 @@ on_each_database! {
         assert!(error.to_string().contains("\"inbox_dead_letters\" is older"), "{error}");
         assert!(error.to_string().contains("replays"), "{error}");
         let error = DeadLetters::open(sandbox.pool.clone(), &Tables::default().attempts("a'b")).await.unwrap_err();
-        assert!(matches!(error, DeadLetterError::Names(_)), "{error:?}");
+        assert!(matches!(error, OperatorError::Names(_)), "{error:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -678,7 +678,7 @@ on_each_database! {
                 dead_letters.discard(id, by).await.map(drop).unwrap_err(),
                 dead_letters.replay_all(&DeadLetterQuery::new(), by, |_| {}).await.map(drop).unwrap_err(),
             ] {
-                assert!(matches!(error, DeadLetterError::Operator { .. }), "{error:?}");
+                assert!(matches!(error, OperatorError::InvalidText { .. }), "{error:?}");
             }
         }
         assert!(dead_letters.show(id).await.unwrap().entry.is_open());
@@ -810,7 +810,7 @@ on_each_database! {
                     if number % 3 == 0 {
                         match dead_letters.discard(*id, by).await {
                             Ok(_) => discarded += 1,
-                            Err(error) => assert!(matches!(error, DeadLetterError::Unknown { .. }), "{error:?}"),
+                            Err(error) => assert!(matches!(error, OperatorError::Unknown { .. }), "{error:?}"),
                         }
                     } else if dead_letters.replay(*id, by).await.unwrap() == Replay::Queued {
                         queued += 1;

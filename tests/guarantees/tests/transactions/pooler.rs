@@ -10,10 +10,10 @@ use inbox_guarantees::{
     eventually, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterError, DeadLetterQuery, DeadLetters};
+use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{
-    Attempt, Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, PurgePolicy, RetryPolicy,
-    Tables, Tx, inbox_handler,
+    Attempt, Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError,
+    PurgePolicy, RetryPolicy, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgPool, Postgres, Row as _};
@@ -277,7 +277,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
                 match shown {
                     Ok(shown) => assert_eq!(*shown.payload, *order("any").payload),
                     Err(error) => {
-                        assert!(matches!(error, DeadLetterError::Unknown { .. }), "{error}");
+                        assert!(matches!(error, OperatorError::Unknown { .. }), "{error}");
                     }
                 }
                 let key = entry.message_id.as_deref().unwrap();

@@ -1,29 +1,33 @@
-//! Why an operation on dead letters can fail.
+//! Why an operator's act can fail.
+
+use std::fmt;
 
 use inbox_core::{DeadLetterReason, InvalidTableNames};
 
-/// Why something could not be done with dead letters. Nothing was changed then, unless it says otherwise.
+/// Why an operator's act could not be done. Nothing was changed then, unless it says otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum DeadLetterError {
+pub enum OperatorError {
     /// A table or schema name cannot be used.
     #[error(transparent)]
     Names(#[from] InvalidTableNames),
     /// The tables are missing or older than this version, or the database cannot hold an inbox.
-    #[error("the dead letters cannot be opened: {}", problems.join("; "))]
+    #[error("the inbox tables cannot be opened: {}", problems.join("; "))]
     Unusable {
         /// One sentence for each problem.
         problems: Vec<String>,
     },
-    /// The operator's name cannot be stored.
-    #[error("{by:?} cannot be noted as who did it: {problem}")]
-    Operator {
-        /// The name.
-        by: String,
+    /// A text cannot be stored, such as the operator's name.
+    #[error("{text:?} cannot be noted as {what}: {problem}")]
+    InvalidText {
+        /// What the text was to say.
+        what: &'static str,
+        /// The text.
+        text: String,
         /// What is wrong with it.
-        problem: &'static str,
+        problem: String,
     },
-    /// There is no such entry.
+    /// There is no such dead letter.
     #[error(
         "there is no dead letter {id}: it was discarded, or the number is another one; list them"
     )]
@@ -78,22 +82,20 @@ pub enum DeadLetterError {
     },
     /// A transaction on the same message did not end in time.
     #[error(
-        "dead letter {id} is in use: a copy of its message is in flight, or somebody else acts on it; try again"
+        "{subject} is in use: a message that it concerns is in flight, or somebody else acts on it; try again"
     )]
     Busy {
-        /// The entry.
-        id: i64,
+        /// What was acted on, such as "dead letter 7".
+        subject: String,
         /// What the database answered, if it did.
         #[source]
         source: Option<sqlx::Error>,
     },
     /// The connection was lost while COMMIT was under way, so that it may have taken effect.
-    #[error(
-        "whether it was done to dead letter {id} is not known; do it again: it is never done twice"
-    )]
+    #[error("whether {subject} was changed is not known; do it again: it is never done twice")]
     Unconfirmed {
-        /// The entry.
-        id: i64,
+        /// What was acted on, such as "dead letter 7".
+        subject: String,
         /// What the database or the connection answered, if anything.
         #[source]
         source: Option<sqlx::Error>,
@@ -109,7 +111,7 @@ pub enum DeadLetterError {
     Database(#[from] sqlx::Error),
 }
 
-impl DeadLetterError {
+impl OperatorError {
     /// Whether it is about one entry, so that the next one can be tried.
     pub(super) const fn concerns_one_entry(&self) -> bool {
         matches!(
@@ -121,5 +123,35 @@ impl DeadLetterError {
                 | Self::Changed { .. }
                 | Self::Busy { .. }
         )
+    }
+}
+
+/// What a transaction acts on, for its errors.
+#[derive(Clone, Copy)]
+pub(super) enum Subject<'a> {
+    DeadLetter(i64),
+    Head(i64),
+    Replay(&'a str),
+}
+
+impl Subject<'_> {
+    pub(super) fn busy(self, source: Option<sqlx::Error>) -> OperatorError {
+        let subject = self.to_string();
+        OperatorError::Busy { subject, source }
+    }
+
+    pub(super) fn unconfirmed(self, source: Option<sqlx::Error>) -> OperatorError {
+        let subject = self.to_string();
+        OperatorError::Unconfirmed { subject, source }
+    }
+}
+
+impl fmt::Display for Subject<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::DeadLetter(id) => write!(f, "dead letter {id}"),
+            Self::Head(row) => write!(f, "stored message {row}"),
+            Self::Replay(id) => write!(f, "replay {id:?}"),
+        }
     }
 }

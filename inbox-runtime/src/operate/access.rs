@@ -1,0 +1,234 @@
+//! How an operator's acts reach the tables: opening, reading, and transactions that are retried after a conflict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use inbox_core::{
+    ErrorClass, InboxDatabase, Inspection, Isolation, Layout, Requisites, Session, Severity,
+    Tables, TransactionOptions,
+};
+use sqlx::{Connection as _, Pool};
+
+use super::error::{OperatorError, Subject};
+use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
+
+/// How long a change waits for a copy of the message that is in flight.
+pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When the server ends a transaction whose client is gone.
+const IDLE_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long a COMMIT may take before its outcome counts as unknown.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a change is tried that conflicts with another transaction.
+const TRIES: usize = 3;
+
+/// The longest name, in bytes.
+pub(super) const LONGEST_NAME: usize = 255;
+
+pub(super) struct Access<Db: InboxDatabase> {
+    pool: Pool<Db>,
+    layout: Arc<Layout<Db>>,
+    /// The SQL that begins a transaction.
+    pub(super) begin: Arc<str>,
+}
+
+impl<Db: InboxDatabase> Access<Db> {
+    /// Finds the tables as the start of an inbox does.
+    pub(super) async fn open(
+        pool: Pool<Db>,
+        tables: &Tables,
+        behind_pooler: bool,
+    ) -> Result<Self, OperatorError> {
+        tables.check()?;
+        let requisites = Requisites {
+            claim_timeout: CLAIM_TIMEOUT,
+            longest_handler: Duration::ZERO,
+            behind_pooler,
+        };
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let inspected = Db::inspect(&mut conn.conn, tables, &requisites).await;
+        conn.is_done = inspected.is_ok();
+        let Inspection {
+            findings,
+            statements,
+            ..
+        } = match inspected {
+            // The connections are not what the configuration says.
+            Err(sqlx::Error::Configuration(problem)) => {
+                return Err(OperatorError::Unusable {
+                    problems: vec![problem.to_string()],
+                });
+            }
+            inspected => inspected?,
+        };
+        let problems: Vec<String> = findings
+            .into_iter()
+            .filter(|finding| finding.severity == Severity::Problem)
+            .map(|finding| finding.text)
+            .collect();
+        if !problems.is_empty() {
+            return Err(OperatorError::Unusable { problems });
+        }
+        let layout = Layout::<Db>::new(statements);
+        let begin = layout.begin_text(&TransactionOptions {
+            isolation: Isolation::ReadCommitted,
+            claim_timeout: CLAIM_TIMEOUT,
+            idle_limit: IDLE_LIMIT,
+        });
+        Ok(Self {
+            pool,
+            layout: Arc::new(layout),
+            begin,
+        })
+    }
+
+    pub(super) fn statements(&self) -> &Db::Statements {
+        self.layout.statements()
+    }
+
+    /// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to
+    /// the same session.
+    pub(super) async fn read<'a, T>(
+        &'a self,
+        // The double reference tells the compiler that what the closure borrows outlives the future.
+        queries: impl for<'c> FnOnce(
+            &'c mut Db::Connection,
+            &'c &'a Db::Statements,
+        ) -> BoxFuture<'c, sqlx::Result<T>>,
+    ) -> Result<T, OperatorError> {
+        let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
+        let mut reading = conn.conn.begin().await?;
+        let answer = queries(&mut reading, &self.statements()).await?;
+        reading.rollback().await?;
+        conn.done();
+        Ok(answer)
+    }
+
+    /// Runs `transaction` and rolls back whatever it leaves open.
+    pub(super) async fn change<'a, T>(
+        &'a self,
+        subject: Subject<'_>,
+        transaction: impl for<'s> Fn(
+            &'s mut Session<Db>,
+            &'s &'a Db::Statements,
+        ) -> BoxFuture<'s, Result<T, OperatorError>>,
+    ) -> Result<T, OperatorError> {
+        let mut session = None;
+        let result = self.change_in(&mut session, subject, transaction).await;
+        release(session).await;
+        result
+    }
+
+    /// Like [`change`](Self::change), and keeps the session in `kept` for the next one; the caller [`release`]s it.
+    pub(super) async fn change_in<'a, T>(
+        &'a self,
+        kept: &mut Option<Session<Db>>,
+        subject: Subject<'_>,
+        transaction: impl for<'s> Fn(
+            &'s mut Session<Db>,
+            &'s &'a Db::Statements,
+        ) -> BoxFuture<'s, Result<T, OperatorError>>,
+    ) -> Result<T, OperatorError> {
+        let mut source = None;
+        for _ in 0..TRIES {
+            let mut session = self.session(kept).await?;
+            let result = transaction(&mut session, &self.statements()).await;
+            *kept = rolled_back(session).await;
+            source = match result {
+                Err(OperatorError::Database(error))
+                    if Db::classify(&error) == ErrorClass::Transient =>
+                {
+                    Some(error)
+                }
+                Err(OperatorError::Busy { source, .. }) => source,
+                result => return result,
+            };
+        }
+        Err(subject.busy(source))
+    }
+
+    /// The session that was kept, or a new one.
+    pub(super) async fn session(
+        &self,
+        kept: &mut Option<Session<Db>>,
+    ) -> Result<Session<Db>, OperatorError> {
+        if let Some(session) = kept.take() {
+            return Ok(session);
+        }
+        let opening = Session::open(&self.pool, Arc::clone(&self.layout));
+        limited(
+            STATEMENT_LIMIT,
+            "taking a connection from the pool",
+            opening,
+        )
+        .await
+    }
+
+    pub(super) async fn begin(&self, session: &mut Session<Db>) -> Result<(), OperatorError> {
+        limited(STATEMENT_LIMIT, "BEGIN", session.begin(&self.begin)).await
+    }
+}
+
+pub(super) async fn commit<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    subject: Subject<'_>,
+) -> Result<(), OperatorError> {
+    match limited(COMMIT_TIMEOUT, "COMMIT", session.commit()).await {
+        Ok(()) => Ok(()),
+        Err(OperatorError::Database(error)) if Db::is_known_rollback(&error) => Err(error.into()),
+        Err(OperatorError::Database(error)) => Err(subject.unconfirmed(Some(error))),
+        Err(_) => Err(subject.unconfirmed(None)),
+    }
+}
+
+/// A session that cannot roll back is closed, which has the same effect.
+pub(super) async fn rolled_back<Db: InboxDatabase>(
+    mut session: Session<Db>,
+) -> Option<Session<Db>> {
+    let answer = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+    answer.is_ok().then_some(session)
+}
+
+pub(super) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
+    if let Some(session) = session {
+        let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
+    }
+}
+
+pub(super) async fn limited<T>(
+    limit: Duration,
+    what: &'static str,
+    statements: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, OperatorError> {
+    let answer = tokio::time::timeout(limit, statements).await;
+    Ok(answer.or(Err(OperatorError::Hung { what }))??)
+}
+
+pub(super) fn check_name(by: &str) -> Result<(), OperatorError> {
+    check_text("who did it", by, LONGEST_NAME)
+}
+
+/// Refuses a text that cannot be stored as it is.
+pub(super) fn check_text(
+    what: &'static str,
+    text: &str,
+    longest: usize,
+) -> Result<(), OperatorError> {
+    let problem = if text.trim().is_empty() {
+        format!("it is blank; say {what}")
+    } else if text.len() > longest {
+        format!("it has more than {longest} bytes")
+    } else if text.contains('\0') {
+        "it contains the character U+0000".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(OperatorError::InvalidText {
+        what,
+        text: text.to_owned(),
+        problem,
+    })
+}
