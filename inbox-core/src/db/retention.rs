@@ -1,4 +1,4 @@
-//! The purge: deletes claims and counted failures that are older than the retention.
+//! The purge: deletes claims, counted failures and done messages that are older than their retention.
 
 use std::time::{Duration, SystemTime};
 
@@ -61,6 +61,8 @@ pub enum Expiring {
     Claims,
     /// Counted failures, by the time of the last one.
     Attempts,
+    /// Stored messages, by the time at which they were done.
+    Stored,
 }
 
 impl Expiring {
@@ -69,6 +71,7 @@ impl Expiring {
         match self {
             Self::Claims => (&tables.processed, "received_at"),
             Self::Attempts => (&tables.attempts, "last_failed_at"),
+            Self::Stored => (&tables.messages, "done_at"),
         }
     }
 }
@@ -113,7 +116,7 @@ pub enum Purged {
 }
 
 /// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
-/// for all consumers.
+/// for all consumers, and a stored message that is not done needs itself.
 pub(super) fn is_needed(tables: &TableNames) -> String {
     format!(
         "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \

@@ -270,6 +270,16 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// How long a stored message is kept after it is done, so that it can be [replayed](crate::stored) (default 7 days;
+    /// from zero to 100 years). Then the [purge](Self::purge) removes it with its payload. Its claim stays for the
+    /// [retention](Self::retention), so a short time lets no duplicate through. What is not done is never removed.
+    ///
+    /// Every inbox purges for all consumers of its tables, so the shortest time among them holds.
+    pub const fn keep_stored(mut self, time: Duration) -> Self {
+        self.config.settings.keep_stored = time;
+        self
+    }
+
     /// Sets how what is older than the [retention](Self::retention) is removed. Every process has the task for it, and
     /// one at a time does the work. It takes a connection of the pool for each batch, if there is one to spare.
     pub const fn purge(mut self, policy: PurgePolicy) -> Self {

@@ -17,6 +17,7 @@ pub(crate) struct Settings {
     pub(crate) listen_notify: bool,
     pub(crate) poll_interval: Duration,
     pub(crate) retention: Duration,
+    pub(crate) keep_stored: Duration,
     pub(crate) retry: RetryPolicy,
     pub(crate) pause_after: u32,
     pub(crate) ack_after_flush: bool,
@@ -36,6 +37,7 @@ impl Default for Settings {
             poll_interval: Duration::from_secs(1),
             // With its defaults Kafka keeps a record for up to 14 days.
             retention: Duration::from_secs(15 * 24 * 60 * 60),
+            keep_stored: Duration::from_hours(7 * 24),
             retry: RetryPolicy::default(),
             pause_after: 10,
             ack_after_flush: false,

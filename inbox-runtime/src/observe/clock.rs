@@ -53,10 +53,10 @@ impl Clock {
         self.lock().jumps
     }
 
-    /// The time before which rows have expired by every opinion.
-    pub(crate) fn cutoff(&self) -> SystemTime {
+    /// The time before which rows are older than `age` by every opinion.
+    pub(crate) fn cutoff(&self, age: Duration) -> SystemTime {
         let earliest = self.lock().earliest(self.start.elapsed());
-        let cutoff = earliest.min(SystemTime::now()).checked_sub(self.retention);
+        let cutoff = earliest.min(SystemTime::now()).checked_sub(age);
         cutoff.unwrap_or(UNIX_EPOCH)
     }
 

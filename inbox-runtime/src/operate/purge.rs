@@ -19,7 +19,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// How often a run steps back where the pool has no connection to spare.
 const STEPS_BACK: u32 = 5;
 
-/// How claims are removed that are older than the retention.
+/// How claims and done stored messages are removed that are older than their retention.
 ///
 /// One batch is one short transaction. Between two of them is a pause, which matters more than the size: without it the
 /// claims of new messages are the slower for it.
@@ -142,7 +142,7 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     /// One run, after so many `tries` that came to nothing: batches until one of each kind has found nothing more.
     async fn purge(&self, tries: u32) -> Result<(), Ended> {
-        for rows in [Expiring::Claims, Expiring::Attempts] {
+        for rows in [Expiring::Claims, Expiring::Attempts, Expiring::Stored] {
             let (mut examined_in_all, mut removed_in_all, mut batches) = (0, 0, 0_u64);
             let mut from = None;
             loop {
@@ -188,12 +188,16 @@ impl<Db: InboxDatabase> Purge<Db> {
         from: Option<&PurgePosition>,
         tries: u32,
     ) -> Result<Purged, Ended> {
+        let age = match rows {
+            Expiring::Stored => self.cx.settings.keep_stored,
+            _ => self.cx.settings.retention,
+        };
         let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);
         let purging = limited(BATCH_LIMIT, "the purge", async {
             self.cx.clock.note(Db::now(&mut conn.conn).await?);
             let batch = PurgeBatch {
                 rows,
-                cutoff: self.cx.clock.cutoff(),
+                cutoff: self.cx.clock.cutoff(age),
                 limit: self.policy.rows,
                 from,
             };

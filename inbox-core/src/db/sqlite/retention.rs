@@ -95,6 +95,7 @@ mod tests {
                 Expiring::Attempts,
                 "inbox_attempts_last_failed_at (last_failed_at>? AND last_failed_at<?)",
             ),
+            (Expiring::Stored, "(done_at>? AND done_at<?)"),
         ] {
             for statement in &examine_and_delete(&tables, rows) {
                 let plan = plan(&mut conn, statement).await;

@@ -20,6 +20,12 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
     let problems = [
         out_of_range("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
         out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
+        out_of_range(
+            "keep_stored",
+            settings.keep_stored,
+            ms(0),
+            LONGEST_RETENTION,
+        ),
         out_of_range("grace", settings.grace, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
         out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
