@@ -36,9 +36,10 @@ pub use broker::{
 pub use db::ClosedUnlessDone;
 pub use db::{
     Aggregate, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect,
-    Done, Ending, ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase, Inspection,
-    Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, MigrationError, Poll, PurgeBatch,
-    PurgePosition, Purged, Received, Requisites, Retention, Severity, StoredRows,
+    Done, Ended, Ending, ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase,
+    Inspection, Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, MigrationError, Poll,
+    PurgeBatch, PurgePosition, Purged, Received, ReplayRecord, ReplayRequest, Requisites,
+    Retention, RowKey, Scan, Selection, Severity, StoppedAggregate, StoredContent, StoredRows,
     TransactionOptions, Turn, WaitingMessage,
 };
 pub use dead_letter::{

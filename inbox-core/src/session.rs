@@ -197,6 +197,18 @@ impl<Db: InboxDatabase> Session<Db> {
         (outcome, self.claim_next(next, claimed).await)
     }
 
+    /// Like [`claim`](Self::claim), for a transaction that nobody can commit.
+    pub async fn begin_rehearsal(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
+        self.claim(claims).await?;
+        Db::forbid_commit(self.tx.conn()).await
+    }
+
+    /// Finds out whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
+    pub async fn fence_rehearsal(&mut self, done: &Done<'_>) -> Result<(), CommitOutcome> {
+        let (conn, statements, state) = self.parts();
+        Db::fence_rehearsal(conn, statements, state, done).await
+    }
+
     /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
     #[must_use]
     pub fn may_have_committed(&self) -> bool {

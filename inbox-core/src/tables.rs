@@ -21,6 +21,7 @@ pub struct Tables {
     attempts: String,
     messages: String,
     locks: String,
+    replays: String,
     migrations: String,
 }
 
@@ -33,6 +34,7 @@ impl Default for Tables {
             attempts: "inbox_attempts".to_owned(),
             messages: "inbox_messages".to_owned(),
             locks: "inbox_locks".to_owned(),
+            replays: "inbox_replays".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -84,6 +86,13 @@ impl Tables {
         self
     }
 
+    /// Names the table that records replays of stored messages (default `inbox_replays`). Inboxes may share it.
+    #[must_use]
+    pub fn replays(mut self, name: impl Into<String>) -> Self {
+        self.replays = name.into();
+        self
+    }
+
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -125,6 +134,12 @@ impl Tables {
     #[must_use]
     pub fn locks_name(&self) -> &str {
         &self.locks
+    }
+
+    /// The name of the table of replays.
+    #[must_use]
+    pub fn replays_name(&self) -> &str {
+        &self.replays
     }
 
     /// The name of the ledger of migrations.
@@ -171,13 +186,14 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 6] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 7] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
             ("table of attempts", self.attempts.as_str()),
             ("table of stored messages", self.messages.as_str()),
             ("table of locks", self.locks.as_str()),
+            ("table of replays", self.replays.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

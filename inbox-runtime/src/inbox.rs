@@ -4,14 +4,15 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 
-use inbox_core::InboxDatabase;
+use inbox_core::{Ended, InboxDatabase, Scan, Selection};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 
 use crate::model::{Context, Job, Route};
 use crate::observe::Monitor;
-use crate::operate::{Purge, PurgePolicy};
-use crate::process::{hand_back, run_store, run_worker};
+use crate::operate::stored::{Progress, Rehearsal};
+use crate::operate::{OperatorError, Purge, PurgePolicy};
+use crate::process::{hand_back, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 
 /// A configured inbox, checked and ready to run.
@@ -40,6 +41,38 @@ impl<Db: InboxDatabase> Inbox<Db> {
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         self.cx.monitor.clone()
+    }
+
+    /// Calls this inbox's handlers with the selected stored messages that are done, one at a time, and rolls back each
+    /// time. `progress` is called after each message. Nothing is consumed, counted or marked.
+    ///
+    /// **What a handler does outside its transaction is not rolled back**: see [rehearsal](crate::stored#rehearsal).
+    ///
+    /// # Errors
+    ///
+    /// A database error outside the handler. A message that would fail is no error: the report has it.
+    pub async fn rehearse(
+        &self,
+        selection: &Selection,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<Rehearsal, OperatorError> {
+        let scan = Scan::new(selection, Ended::Done);
+        rehearse(&self.cx, &self.any_source.handlers, scan, progress).await
+    }
+
+    /// Like [`rehearse`](Self::rehearse), with the selected stored messages that were given up, whether or not they stop
+    /// their aggregates: what a replay of their dead letters would come to.
+    ///
+    /// # Errors
+    ///
+    /// As for [`rehearse`](Self::rehearse).
+    pub async fn rehearse_dead(
+        &self,
+        selection: &Selection,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<Rehearsal, OperatorError> {
+        let scan = Scan::new(selection, Ended::Dead);
+        rehearse(&self.cx, &self.any_source.handlers, scan, progress).await
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running

@@ -79,7 +79,7 @@ pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
 pub use model::RetryPolicy;
 pub use observe::{Condition, Counts, Health, Monitor};
-pub use operate::{OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables};
+pub use operate::{OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, stored};
 
 #[doc(hidden)]
 pub use inbox_core::__private;

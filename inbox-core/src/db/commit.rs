@@ -20,6 +20,22 @@ pub trait Committing: Claiming {
         next: Option<&Claims<'_>>,
     ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
 
+    /// Makes a handler's COMMIT of the open transaction fail, where the session does not see to that anyway.
+    fn forbid_commit(
+        _conn: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// Runs the fence and checks deferred constraints, without committing. The error is what
+    /// [`fence_and_commit`](Self::fence_and_commit) would have answered.
+    fn fence_rehearsal(
+        conn: &mut Self::Connection,
+        statements: &Self::Statements,
+        state: &mut Self::State,
+        done: &Done<'_>,
+    ) -> impl Future<Output = Result<(), CommitOutcome>> + Send;
+
     /// Whether the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
     fn may_have_committed(state: &Self::State) -> bool;
 

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use super::claim::{BY_KEY, ClaimKey, IS_OPEN, is_blocking, storable};
+use super::attempts;
+use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
 use super::dialect::{Dialect, TableNames};
 use super::driver::{Query, Row};
 use super::time::moment;
-use super::{attempts, stored};
 use crate::dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, StoredDeadLetter,
@@ -144,47 +144,6 @@ pub trait DeadLetterStore: Dialect {
             ));
             let row = select.integer(id).optional(conn).await?;
             row.map(|row| row.integer(0)).transpose()
-        }
-    }
-
-    /// Copies an entry's message to those that wait, due now. Returns `false` if it is pending or leased already.
-    fn queue_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async move {
-            let TableNames {
-                dead_letters,
-                messages,
-                ..
-            } = Self::table_names(statements);
-            let Some(entry) = Self::find_dead_letter(conn, statements, id).await? else {
-                return Ok(false);
-            };
-            // An entry without a consumer goes to whoever takes its type, and may have no id.
-            let (consumer, message_id) = entry
-                .consumer
-                .zip(entry.message_id)
-                .unwrap_or_else(|| (String::new(), format!("dead-letter:{id}")));
-            let key = ClaimKey {
-                consumer: &consumer,
-                message_id: &message_id,
-            };
-            // Asked first, because MySQL counts a row that an insert leaves alone as affected.
-            let waiting = format!(
-                "SELECT id FROM {messages} WHERE {BY_KEY} AND {IS_OPEN} {}",
-                Self::FOR_UPDATE
-            );
-            if key.query::<Self>(waiting).optional(conn).await?.is_some() {
-                return Ok(false);
-            }
-            let values = format!(
-                "SELECT $1, $2, source, headers, payload, {} FROM {dead_letters} WHERE id = $3",
-                Self::CURRENT_TIME
-            );
-            let insert = key.query::<Self>(stored::insert::<Self>(statements, &values));
-            Ok(insert.integer(id).execute(conn).await? > 0)
         }
     }
 

@@ -73,6 +73,9 @@ pub struct TableNames {
     pub(super) dead_letters: String,
     pub(super) messages: String,
     pub(super) locks: String,
+    pub(super) replays: String,
+    /// The plain name of `messages`, as a value.
+    pub(super) messages_unqualified: String,
 }
 
 impl TableNames {
@@ -84,6 +87,8 @@ impl TableNames {
             dead_letters: qualified(tables.dead_letters_name()),
             messages: qualified(tables.messages_name()),
             locks: qualified(tables.locks_name()),
+            replays: qualified(tables.replays_name()),
+            messages_unqualified: tables.messages_name().to_owned(),
         }
     }
 }

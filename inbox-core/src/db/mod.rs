@@ -11,7 +11,7 @@
 //! | `claim` | claim messages, and look at the claims that exist |
 //! | `commit` | fence and commit a handler's transaction |
 //! | `attempts`, `dead_letters` | failures: count, give up |
-//! | `stored/` | messages that wait in the database: receipt, parking, order, leases |
+//! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
 //! | `retention` | the purge |
 //! | `errors` | what an error code means |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
@@ -59,6 +59,7 @@ pub use migrate::MigrationError;
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
 pub use stored::{
-    Aggregate, Ending, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received, StoredRows, Turn,
-    WaitingMessage,
+    Aggregate, Ended, Ending, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received,
+    ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
+    StoredRows, Turn, WaitingMessage,
 };

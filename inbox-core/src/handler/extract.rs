@@ -103,6 +103,8 @@ impl FromDelivery for Attempt {
 ///
 /// What a handler does outside its transaction is not rolled back with it; a service that takes an
 /// idempotency key can still do it once.
+///
+/// A replay has the same key as the first run, so a service that still remembers it does not act again.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     consumer: String,

@@ -31,3 +31,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
 pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
     spec.from.is_empty() || spec.from.contains(&source)
 }
+
+/// Whether a handler takes messages of this type.
+pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
+    spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
+}

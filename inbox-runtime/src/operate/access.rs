@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::{
-    ErrorClass, InboxDatabase, Inspection, Isolation, Layout, Requisites, Session, Severity,
-    Tables, TransactionOptions,
+    ErrorClass, InboxDatabase, Inspection, Isolation, Layout, Requisites, RowKey, Scan, Session,
+    Severity, StoredRows, Tables, TransactionOptions,
 };
 use sqlx::{Connection as _, Pool};
 
 use super::error::{OperatorError, Subject};
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
+use crate::model::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +29,7 @@ const TRIES: usize = 3;
 /// The longest name, in bytes.
 pub(super) const LONGEST_NAME: usize = 255;
 
-pub(super) struct Access<Db: InboxDatabase> {
+pub(crate) struct Access<Db: InboxDatabase> {
     pool: Pool<Db>,
     layout: Arc<Layout<Db>>,
     /// The SQL that begins a transaction.
@@ -85,6 +86,15 @@ impl<Db: InboxDatabase> Access<Db> {
         })
     }
 
+    /// The tables that an inbox has found already.
+    pub(crate) fn of(cx: &Context<Db>) -> Self {
+        Self {
+            pool: cx.pool.clone(),
+            layout: Arc::clone(&cx.layout),
+            begin: Arc::clone(&cx.begin),
+        }
+    }
+
     pub(super) fn statements(&self) -> &Db::Statements {
         self.layout.statements()
     }
@@ -105,6 +115,35 @@ impl<Db: InboxDatabase> Access<Db> {
         reading.rollback().await?;
         conn.done();
         Ok(answer)
+    }
+
+    /// Like [`read`](Self::read), for the stored messages.
+    pub(crate) async fn read_rows<'a, T>(
+        &'a self,
+        queries: impl for<'c> FnOnce(
+            &'c mut StoredRows<'c, Db>,
+            &'c &'a (),
+        ) -> BoxFuture<'c, sqlx::Result<T>>
+        + Send
+        + 'a,
+    ) -> Result<T, OperatorError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { queries(&mut StoredRows::new(conn, *statements), &&()).await })
+        })
+        .await
+    }
+
+    pub(crate) async fn measure(&self, scan: &mut Scan<'_>) -> Result<u64, OperatorError> {
+        self.read_rows(|rows, _| Box::pin(rows.measure(scan))).await
+    }
+
+    pub(crate) async fn next_rows(
+        &self,
+        scan: &Scan<'_>,
+        most: usize,
+    ) -> Result<Vec<RowKey>, OperatorError> {
+        self.read_rows(|rows, _| Box::pin(rows.next_rows(scan, most)))
+            .await
     }
 
     /// Runs `transaction` and rolls back whatever it leaves open.
@@ -151,7 +190,7 @@ impl<Db: InboxDatabase> Access<Db> {
     }
 
     /// The session that was kept, or a new one.
-    pub(super) async fn session(
+    pub(crate) async fn session(
         &self,
         kept: &mut Option<Session<Db>>,
     ) -> Result<Session<Db>, OperatorError> {
@@ -185,14 +224,14 @@ pub(super) async fn commit<Db: InboxDatabase>(
 }
 
 /// A session that cannot roll back is closed, which has the same effect.
-pub(super) async fn rolled_back<Db: InboxDatabase>(
+pub(crate) async fn rolled_back<Db: InboxDatabase>(
     mut session: Session<Db>,
 ) -> Option<Session<Db>> {
     let answer = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
     answer.is_ok().then_some(session)
 }
 
-pub(super) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
+pub(crate) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
     if let Some(session) = session {
         let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
     }

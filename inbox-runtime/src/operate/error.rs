@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use inbox_core::{DeadLetterReason, InvalidTableNames};
+use inbox_core::{DeadLetterReason, InvalidTableNames, ReplayRecord};
 
 /// Why an operator's act could not be done. Nothing was changed then, unless it says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +79,32 @@ pub enum OperatorError {
     Changed {
         /// The entry.
         id: i64,
+    },
+    /// The message does not hold up an aggregate.
+    #[error(
+        "stored message {head} stops no aggregate: it was resumed, skipped or discarded, or the number is another one; \
+         list the stopped aggregates"
+    )]
+    NotStopped {
+        /// The number asked for.
+        head: i64,
+    },
+    /// The head of a stopped aggregate has no open dead letter that could be replayed.
+    #[error(
+        "stored message {head} cannot be resumed: its dead letter was deleted or closed by hand; skip it"
+    )]
+    NoDeadLetter {
+        /// The head.
+        head: i64,
+    },
+    /// The id belongs to a replay of other messages.
+    #[error(
+        "the replay id {:?} was used by {:?} for another selection, {}; choose a new id, or give that selection to continue",
+        record.id, record.by, record.selection
+    )]
+    ReplayIdUsed {
+        /// The replay that has the id.
+        record: Box<ReplayRecord>,
     },
     /// A transaction on the same message did not end in time.
     #[error(

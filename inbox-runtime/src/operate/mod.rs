@@ -5,7 +5,9 @@ pub mod dead_letters;
 mod error;
 mod migrate;
 mod purge;
+pub mod stored;
 
+pub(crate) use access::{Access, release, rolled_back};
 pub use error::OperatorError;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;

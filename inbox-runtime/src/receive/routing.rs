@@ -8,7 +8,9 @@ use inbox_core::{Delivery, Envelope, InboxDatabase, Settle};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::model::{Context, Job, Receipt, Registered, Route, Status, Stored, listens_to};
+use crate::model::{
+    Context, Job, Receipt, Registered, Route, Status, Stored, listens_to, takes_type,
+};
 
 /// Why no handler gets a message.
 enum Unrouted {
@@ -70,8 +72,7 @@ fn handlers<Db: InboxDatabase>(
             Some(consumer) => handler.consumer.as_str() == consumer,
             None => listens_to(&handler.spec, &route.source),
         };
-        let types = handler.spec.on;
-        is_meant && (types.is_empty() || type_name.is_some_and(|name| types.contains(&name)))
+        is_meant && takes_type(&handler.spec, type_name)
     };
     let handlers: SmallVec<_> = route.handlers.iter().filter(takes).cloned().collect();
     if !handlers.is_empty() {

@@ -27,7 +27,9 @@ mod orders;
 mod running;
 mod waiting;
 
-pub use database::{Sandbox, TestDatabase, mysql_pool, sqlite_pool, with_placeholders, workers};
+pub use database::{
+    DROP_INBOX_TABLES, Sandbox, TestDatabase, mysql_pool, sqlite_pool, with_placeholders, workers,
+};
 pub use environment::{environment, unique};
 pub use event_log::EventLog;
 pub use inbox_runtime::testing::recorded;

@@ -48,6 +48,16 @@ impl Committing for MySql {
         (outcome, None)
     }
 
+    async fn fence_rehearsal(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+    ) -> Result<(), CommitOutcome> {
+        let xid = state.transaction.ok_or(CommitOutcome::Gone)?;
+        fence(conn, statements, xid, done.keys).await
+    }
+
     fn may_have_committed(state: &State) -> bool {
         state.committing.is_some()
     }

@@ -14,9 +14,14 @@ use super::prepared::Prepared;
 use super::session::{between_transactions, if_same_session};
 use crate::db::claim::{ClaimKey, Claims, KEY_COLUMNS, NextClaimed, not_withdrawn};
 use crate::db::commit::{CommitOutcome, Committing, Done, ROLL_BACK_MESSAGE};
-use crate::db::driver::uneven_depth;
+use crate::db::driver::{run, uneven_depth};
 use crate::db::errors::garbled;
 use crate::db::isolation::Isolation;
+
+/// COMMIT runs the query of a cursor that is to outlive it, and rolls back if that fails. `concat` keeps this one from
+/// failing when it is planned.
+const FORBID_COMMIT: &str =
+    "DECLARE inbox_rehearsal CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
 
 impl Committing for Postgres {
     async fn fence_and_commit(
@@ -72,6 +77,32 @@ impl Committing for Postgres {
             Some(error) => CommitOutcome::Unknown(error),
         };
         (outcome, None)
+    }
+
+    async fn forbid_commit(conn: &mut PgConnection) -> sqlx::Result<()> {
+        run::<Self>(conn, FORBID_COMMIT).await
+    }
+
+    async fn fence_rehearsal(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+    ) -> Result<(), CommitOutcome> {
+        if let Some(depth) = uneven_depth::<Self>(conn) {
+            return Err(CommitOutcome::Uneven(depth));
+        }
+        let ctids = state.ctids.clone();
+        let mut pipeline = Pipeline::new(statements, state);
+        push_fence(&mut pipeline, done, &ctids);
+        let fenced = pipeline.run(conn).await;
+        fenced.map_err(|error| match fence_failed(statements, error) {
+            // No COMMIT was sent.
+            CommitOutcome::Unknown(error) => CommitOutcome::Unproven(error),
+            outcome => outcome,
+        })?;
+        let checked = run::<Self>(conn, "SET CONSTRAINTS ALL IMMEDIATE").await;
+        checked.map_err(CommitOutcome::Refused)
     }
 
     fn may_have_committed(state: &State) -> bool {

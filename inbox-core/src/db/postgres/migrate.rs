@@ -10,6 +10,7 @@ const FILES: Files = [
     include_str!("../../../migrations/postgres/0002_messages.sql"),
     include_str!("../../../migrations/postgres/0003_waking.sql"),
     include_str!("../../../migrations/postgres/0004_stored.sql"),
+    include_str!("../../../migrations/postgres/0005_replays.sql"),
 ];
 
 pub(super) async fn migrate(

@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 5] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 6] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -144,5 +144,22 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 5
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
-    [claims, dead_letters, attempts, messages, locks]
+    let replays = Needed {
+        name: tables.replays_name(),
+        columns: vec![
+            ("replay_id", Id(255), Always),
+            ("messages_table", Id(Tables::MAX_BYTES), Always),
+            ("replayed_by", NAME, Always),
+            ("reason", NOTE, Always),
+            ("selection", Text(1 << 30), Always),
+            ("messages", Integer(8), Always),
+            ("last_row", Integer(8), Always),
+            ("started_at", Time, Always),
+            ("finished_at", Time, Sometimes),
+        ],
+        keys: &[&["replay_id", "messages_table"]],
+        expires_by: None,
+        privileges: &[],
+    };
+    [claims, dead_letters, attempts, messages, locks, replays]
 }

@@ -4,7 +4,9 @@ use sqlx::{Sqlite, SqliteConnection};
 
 use super::claim::select;
 use super::dialect::Statements;
-use super::errors::{ERROR, READONLY, classify, is_known_rollback, result_code};
+use super::errors::{
+    ERROR, READONLY, classify, is_from_commit_hook, is_known_rollback, result_code,
+};
 use super::session::{FENCE, State};
 use crate::db::attempts;
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
@@ -48,6 +50,24 @@ impl Committing for Sqlite {
             Err(error) => CommitOutcome::Unknown(error),
         };
         (outcome, None)
+    }
+
+    async fn fence_rehearsal(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+    ) -> Result<(), CommitOutcome> {
+        fence(conn, statements, done.keys).await?;
+        // Only a COMMIT checks deferred foreign keys. If they hold, the commit hook turns it into a rollback.
+        state.set_hooks(conn).await.map_err(CommitOutcome::Failed)?;
+        match run::<Self>(conn, "COMMIT").await {
+            Err(error) if !is_from_commit_hook(&error) => Err(CommitOutcome::Refused(error)),
+            // The driver still counts a transaction, and needs one to roll back.
+            _ => run::<Self>(conn, "BEGIN")
+                .await
+                .map_err(CommitOutcome::Failed),
+        }
     }
 
     fn may_have_committed(state: &State) -> bool {

@@ -19,6 +19,7 @@ const CONSTRAINT: i32 = 19;
 const MISMATCH: i32 = 20;
 const NOLFS: i32 = 22;
 const NOTADB: i32 = 26;
+const CONSTRAINT_COMMITHOOK: i32 = 531;
 
 /// SQLite has one code for all that it cannot compile. These words, which it never translates, blame the schema.
 const OF_THE_SCHEMA: [&str; 7] = [
@@ -60,8 +61,15 @@ pub(super) fn is_known_rollback(error: &sqlx::Error) -> bool {
     matches!(result_code(error), Some(BUSY | LOCKED | FULL | CONSTRAINT))
 }
 
+pub(super) fn is_from_commit_hook(error: &sqlx::Error) -> bool {
+    extended_code(error) == Some(CONSTRAINT_COMMITHOOK)
+}
+
 /// The primary result code.
 pub(super) fn result_code(error: &sqlx::Error) -> Option<i32> {
-    let extended: i32 = error.as_database_error()?.code()?.parse().ok()?;
-    Some(extended & 0xff)
+    Some(extended_code(error)? & 0xff)
+}
+
+fn extended_code(error: &sqlx::Error) -> Option<i32> {
+    error.as_database_error()?.code()?.parse().ok()
 }

@@ -41,7 +41,7 @@ pub struct State {
 }
 
 impl State {
-    async fn set_hooks(&self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    pub(super) async fn set_hooks(&self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
         let may_commit = Arc::clone(&self.may_commit);
         let is_interrupted = Arc::clone(&self.is_interrupted);
         let mut handle = conn.lock_handle().await?;

@@ -6,18 +6,23 @@
 //!     └─ no ordering key; park ────┘   └─ release, reap ──┘
 //! ```
 
+mod dead;
 pub(super) mod lease;
 pub(super) mod notify;
 pub(super) mod order;
 mod park;
 mod poll;
 mod receipt;
+mod replay;
 mod rows;
+mod selection;
 
+pub use dead::StoppedAggregate;
 pub use lease::{Ending, Lease, LeaseTerms, LeasedMessage};
 pub use order::{Aggregate, Turn};
 pub use park::WaitingMessage;
-pub(super) use park::insert;
 pub use poll::Poll;
 pub use receipt::{Known, Received};
+pub use replay::{ReplayRecord, ReplayRequest};
 pub use rows::StoredRows;
+pub use selection::{Ended, RowKey, Scan, Selection, StoredContent};

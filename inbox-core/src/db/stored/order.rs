@@ -104,6 +104,20 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
     }
 
+    /// Like [`advance`](Self::advance), and waits for rows that are locked: an operator's act leaves no reminder.
+    pub(super) async fn advance_or_wait(
+        &mut self,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<()> {
+        if !self.advance(consumer, keys).await? {
+            let heads = has_id(Db::next_heads(self, consumer, keys).await?);
+            self.ids(&format!("{heads} {}", Db::FOR_UPDATE)).await?;
+            self.advance(consumer, keys).await?;
+        }
+        Ok(())
+    }
+
     /// Advances the aggregates of heads that have ended, and removes their reminders.
     pub async fn pass_on(&mut self, consumer: &str, turns: &[Turn]) -> sqlx::Result<()> {
         let now = Db::CURRENT_TIME;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::rows::StoredRows;
-use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, KEY_COLUMNS};
+use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, KEY_COLUMNS, storable};
 use crate::db::dialect::Dialect;
 use crate::message::Envelope;
 
@@ -25,7 +25,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         message: &WaitingMessage<'_>,
         delay: Duration,
     ) -> sqlx::Result<()> {
-        let values = format!("VALUES ($1, $2, $3, $4, $5, {})", Db::now_plus("$6"));
+        let values = format!("VALUES ($1, $2, $3, $4, $5, {}, $7)", Db::now_plus("$6"));
         message
             .key
             .query::<Db>(insert::<Db>(self.statements, &values))
@@ -33,6 +33,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .text(message.envelope.to_document().as_str())
             .bytes(&message.envelope.payload)
             .integer(delay.as_micros())
+            .text(message.envelope.type_name().map(storable).as_deref())
             .execute(self.conn)
             .await?;
         Ok(())
@@ -50,12 +51,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 }
 
 /// The statement that inserts `values` as a pending message. It replaces only a row that has ended.
-pub(in crate::db) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> String {
+pub(super) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> String {
     let messages = &Db::table_names(statements).messages;
     let changes = [
         ("source", "excluded.source"),
         ("headers", "excluded.headers"),
         ("payload", "excluded.payload"),
+        ("message_type", "excluded.message_type"),
         ("stored_at", Db::CURRENT_TIME),
         ("next_attempt_at", "excluded.next_attempt_at"),
         ("claimed_at", "NULL"),
@@ -67,7 +69,7 @@ pub(in crate::db) fn insert<Db: Dialect>(statements: &Db::Statements, values: &s
     ];
     let has_ended = format!("NOT ({messages}.{IS_OPEN})");
     format!(
-        "INSERT INTO {messages} ({KEY_COLUMNS}, source, headers, payload, next_attempt_at) {values} {}",
+        "INSERT INTO {messages} ({KEY_COLUMNS}, source, headers, payload, next_attempt_at, message_type) {values} {}",
         Db::on_conflict(messages, KEY_COLUMNS, &changes, &has_ended)
     )
 }

@@ -20,7 +20,8 @@ pub struct Discarded {
 impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Deletes an entry, its message and the message's counted failures. `by` says who did it, for the log (1 to 255
     /// bytes). A message that was discarded and comes again is a new message, unless its claim stays (`handler_committed`,
-    /// `collision`): then it is a duplicate. A replay that was queued before goes on.
+    /// `collision`): then it is a duplicate. A replay that was queued before goes on, and so does an aggregate that the
+    /// message has [stopped](crate::stored).
     ///
     /// # Errors
     ///
@@ -72,6 +73,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         if !Db::remove_dead_letter(session.tx(), statements, id).await? {
             return Err(OperatorError::Unknown { id });
+        }
+        if let Some(key) = key {
+            session.messages().remove_dead(key).await?;
         }
         if let Some(key) = key.filter(|_| is_claimed) {
             session.withdraw_claim(key).await?;

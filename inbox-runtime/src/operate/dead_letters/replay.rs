@@ -24,6 +24,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// or, if none did, for whoever takes its type. It has all its attempts again. The entry is closed and notes who
     /// did it (1 to 255 bytes); it is open again when the message fails permanently once more.
     ///
+    /// A [stored](crate::stored) message that stops its aggregate runs first, and those that wait follow. One that its
+    /// aggregate has passed runs after the present head.
+    ///
     /// Replaying twice is safe: the second answers [`Replay::AlreadyQueued`], and [`Replay::Duplicate`] once the
     /// message was processed. For an entry without a consumer each consumer finds that out by itself.
     ///
@@ -115,7 +118,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await?
             .ok_or(OperatorError::Unknown { id })?;
         refuse(&locked, force)?;
-        if !Db::queue_dead_letter(session.tx(), statements, id).await? {
+        if !session.messages().queue_dead_letter(&locked).await? {
             log(
                 &entry,
                 by,

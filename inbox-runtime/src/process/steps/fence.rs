@@ -42,14 +42,29 @@ pub(crate) fn fence<'a, Db: InboxDatabase>(
 
 /// The rows that a transaction marks as done. Serializable ones would all conflict in the table's indexes, so they
 /// only hold their rows from the claim on, and leave the mark to the ack.
-pub(super) fn done_rows<Db: InboxDatabase>(group: &Group<Db>) -> impl Iterator<Item = &Stored> {
+pub(crate) fn done_rows<Db: InboxDatabase>(group: &Group<Db>) -> impl Iterator<Item = &Stored> {
     let marks = group.handler.spec.isolation != Isolation::Serializable;
     group.kept_rows().filter(move |_| marks)
 }
 
-impl Fence<'_> {
+impl<'a> Fence<'a> {
+    /// The fence of one claim that has no past.
+    pub(crate) fn of_one<Db: InboxDatabase>(
+        claim: ClaimKey<'a>,
+        isolation: Isolation,
+        session: &Session<Db>,
+    ) -> Self {
+        Self {
+            claims: SmallVec::from_buf([claim]),
+            isolation,
+            leases: Vec::new(),
+            has_counts: false,
+            swallowed: session.last_statement_error().map(str::to_owned),
+        }
+    }
+
     /// What the database is asked to prove and commit.
-    pub(super) fn request(&self, is_durable: bool) -> Done<'_> {
+    pub(crate) fn request(&self, is_durable: bool) -> Done<'_> {
         Done {
             keys: &self.claims,
             leases: &self.leases,
@@ -60,7 +75,7 @@ impl Fence<'_> {
     }
 
     /// Explains an answer by which nothing of ours was committed.
-    pub(super) fn failure<Db: InboxDatabase>(&self, answer: &CommitOutcome) -> Failure {
+    pub(crate) fn failure<Db: InboxDatabase>(&self, answer: &CommitOutcome) -> Failure {
         let caused_by = |what: &str, error: &sqlx::Error| Failure {
             cause: Some(Db::classify(error)),
             ..Failure::of_handler(format!("{what}: {}", FailureText::of_error(error).as_str()))

@@ -7,7 +7,9 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use inbox_core::{CallError, ErrorClass, FailureText, InboxDatabase, Incoming, Session};
+use inbox_core::{
+    CallError, ErrorClass, FailureText, HandlerSpec, InboxDatabase, Incoming, Session,
+};
 use tracing::{Instrument as _, Span};
 
 use crate::connection::{STATEMENT_LIMIT, limited};
@@ -66,10 +68,7 @@ pub(crate) async fn handle<Db: InboxDatabase>(
             }
             Retry::Requeue.into()
         }
-        Err(Unhandled::TimedOut) => {
-            let text = format!("the handler did not finish within {:?}", spec.timeout);
-            Abort::Failed(Failure::of_handler(text))
-        }
+        Err(Unhandled::TimedOut) => Abort::Failed(Failure::of_handler(too_slow(spec))),
         Err(Unhandled::CutOff) => {
             tracing::warn!(
                 handler = spec.name,
@@ -83,6 +82,27 @@ pub(crate) async fn handle<Db: InboxDatabase>(
             })
         }
     })
+}
+
+/// Calls the handler with a message that is in no group, for a rehearsal.
+pub(crate) async fn call_once<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handler: &Registered<Db>,
+    session: &mut Session<Db>,
+    message: Incoming<'_>,
+) -> Result<(), Failure> {
+    let called = call(cx, handler, session, &[message]).await;
+    called.map_err(|unhandled| match unhandled {
+        Unhandled::Failed(failure) => failure,
+        Unhandled::Undecodable(text) => Failure::of_handler(text.as_str()),
+        Unhandled::SomeUndecodable(_) => Failure::of_handler("the payload cannot be decoded"),
+        // As a bug, so that the session is closed: it may be in the middle of a statement.
+        Unhandled::TimedOut | Unhandled::CutOff => Failure::bug(too_slow(&handler.spec)),
+    })
+}
+
+fn too_slow(spec: &HandlerSpec) -> String {
+    format!("the handler did not finish within {:?}", spec.timeout)
 }
 
 async fn call_with_all<Db: InboxDatabase>(

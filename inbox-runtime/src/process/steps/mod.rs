@@ -15,8 +15,8 @@ pub(super) mod starts;
 
 pub(super) use claim::claim;
 pub(super) use commit::commit;
-pub(super) use fence::fence;
-pub(super) use handle::handle;
+pub(super) use fence::{Fence, fence};
+pub(super) use handle::{call_once, handle};
 pub(super) use identify::{Work, identify};
 pub(super) use settle::settle;
 pub(super) use skip::skip;

@@ -7,5 +7,5 @@ mod sandbox;
 mod sqlite;
 
 pub use mysql::mysql_pool;
-pub use sandbox::{Sandbox, TestDatabase, with_placeholders, workers};
+pub use sandbox::{DROP_INBOX_TABLES, Sandbox, TestDatabase, with_placeholders, workers};
 pub use sqlite::sqlite_pool;

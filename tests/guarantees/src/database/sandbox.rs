@@ -79,6 +79,12 @@ impl Drop for TemporaryFolder {
     }
 }
 
+/// Drops all that the migrations have made.
+pub const DROP_INBOX_TABLES: &str = "
+    DROP TABLE IF EXISTS inbox_processed_messages; DROP TABLE IF EXISTS inbox_dead_letters;
+    DROP TABLE IF EXISTS inbox_attempts; DROP TABLE IF EXISTS inbox_messages; DROP TABLE IF EXISTS inbox_locks;
+    DROP TABLE IF EXISTS inbox_replays; DROP TABLE IF EXISTS _inbox_migrations;";
+
 pub(super) const LEDGER: &str = "
     CREATE TABLE accounts (id VARCHAR(255) PRIMARY KEY, balance BIGINT NOT NULL);
     INSERT INTO accounts (id, balance) VALUES ('acc-1', 0), ('acc-2', 0);";

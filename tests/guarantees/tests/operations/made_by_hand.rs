@@ -1,8 +1,8 @@
 //! Tables that somebody made by hand: refused in one sentence if the promise does not hold on them, else accepted.
 
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
-    on_each_database, order, unique,
+    DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
+    environment, eventually, on_each_database, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
@@ -10,13 +10,15 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
 
-use Change::{Edit, Then};
+use Change::{Edit, EditAll, Then};
 
 /// How tables differ from the published ones.
 #[derive(Debug, Clone, Copy)]
 enum Change {
     /// The first place at which the published SQL has the one text has the other.
     Edit(&'static str, &'static str),
+    /// The same at every place.
+    EditAll(&'static str, &'static str),
     /// Run after the published SQL; `CLAIMS` stands for the table of claims.
     Then(&'static str),
 }
@@ -45,8 +47,8 @@ const REFUSED_EVERYWHERE: &[Case] = &[
     (&[Then("CREATE UNIQUE INDEX k ON inbox_messages (message_id)")], "\"k\" that is on (message_id)"),
     (&[Edit("payload_hash", "tenant INT NOT NULL, payload_hash")], "column tenant"),
     (&[Edit(", correlation_id", " NOT NULL, correlation_id")], "message_type that is NOT NULL"),
-    (&[Edit("DEFAULT 'pending'", "DEFAULT 'done'")], "the default 'pending'"),
-    (&[Edit("DEFAULT 'pending'", "")], "status without a default"),
+    (&[EditAll("DEFAULT 'pending'", "DEFAULT 'done'")], "the default 'pending'"),
+    (&[EditAll("DEFAULT 'pending'", "")], "status without a default"),
     (&[Then("ALTER TABLE CLAIMS RENAME TO other; CREATE VIEW CLAIMS AS SELECT * FROM other")], "view"),
     (&[Edit("UNIQUE (message_id, consumer_name)",
         "booking BIGINT, UNIQUE (message_id, consumer_name), FOREIGN KEY (booking) REFERENCES ledger (id) ON DELETE CASCADE")],
@@ -164,8 +166,8 @@ impl ByHand for Sqlite {
     ];
 }
 
-/// The migrations of a database on one line, with single spaces.
-fn published(folder: &str) -> String {
+/// The first `count` migrations of a database on one line, with single spaces.
+fn published(folder: &str, count: usize) -> String {
     let folder = format!(
         "{}/../../inbox-core/migrations/{folder}",
         env!("CARGO_MANIFEST_DIR")
@@ -173,6 +175,7 @@ fn published(folder: &str) -> String {
     let files = std::fs::read_dir(folder).unwrap();
     let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
     files.sort();
+    files.truncate(count);
     let sql: String = files
         .iter()
         .map(|file| std::fs::read_to_string(file).unwrap())
@@ -184,27 +187,18 @@ fn published(folder: &str) -> String {
 }
 
 async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
-    let mut sql = published(Db::FOLDER);
+    let mut sql = published(Db::FOLDER, usize::MAX);
     for change in changes {
         match change {
             Edit(from, to) => {
                 assert!(sql.contains(from), "no {from:?} in {sql}");
                 sql = sql.replacen(from, to, 1);
             }
+            EditAll(from, to) => sql = sql.replace(from, to),
             Then(more) => sql += &format!("{more};"),
         }
     }
-    let ours = [
-        "other",
-        "CLAIMS",
-        "inbox_attempts",
-        "inbox_messages",
-        "inbox_dead_letters",
-    ];
-    let sql = ours
-        .map(|table| format!("DROP TABLE IF EXISTS {table};"))
-        .concat()
-        + &sql;
+    let sql = format!("DROP TABLE IF EXISTS other; {DROP_INBOX_TABLES} {sql}");
     Db::run(
         &sandbox.pool,
         &sql.replace("CLAIMS", "inbox_processed_messages"),
@@ -246,6 +240,33 @@ on_each_database! {
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_that_were_parked_before_stored_mode_survive_the_upgrade() {
+        let sandbox = Db::fresh(8).await;
+        let downgrade = format!(
+            "DELETE FROM _inbox_migrations WHERE version > 3; ALTER TABLE _inbox_migrations RENAME TO kept;
+             {DROP_INBOX_TABLES} {} ALTER TABLE kept RENAME TO _inbox_migrations",
+            published(Db::FOLDER, 3)
+        );
+        Db::run(&sandbox.pool, &downgrade).await;
+        for (status, claimed_at) in [("pending", "NULL"), ("processing", &Db::in_seconds(-3600)), ("done", "NULL")] {
+            let order = order(status);
+            let (headers, payload) = (order.to_document(), str::from_utf8(&order.payload).unwrap());
+            let insert = format!(
+                "INSERT INTO inbox_messages (message_id, consumer_name, source, status, headers, payload, claimed_at)
+                 VALUES ('{status}', 'billing', 'orders', '{status}', '{headers}', '{payload}', {claimed_at})"
+            );
+            Db::run(&sandbox.pool, &insert).await;
+        }
+        inbox_runtime::migrate(&sandbox.pool).await.unwrap();
+        let unchanged = "SELECT count(*) FROM inbox_messages WHERE status = message_id";
+        assert_eq!(Db::number(&sandbox.pool, unchanged).await, 3);
+        let running = Running::start(build(&sandbox.pool, &MemoryBroker::new()).await.unwrap());
+        eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
+        running.stop().await;
+        sandbox.assert_stored_exactly(["pending", "processing"].map(String::from)).await;
     }
 
     #[tokio::test]

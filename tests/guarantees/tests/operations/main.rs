@@ -1,4 +1,4 @@
-//! What an operator deals with: the checks at start-up, tables, retention and the store of dead letters.
+//! What an operator deals with: the checks at start-up, tables, retention, dead letters and stored messages.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
@@ -8,4 +8,5 @@ mod dead_letter_store;
 mod made_by_hand;
 mod retention;
 mod startup;
+mod stored;
 mod tables;

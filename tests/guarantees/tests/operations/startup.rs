@@ -9,7 +9,8 @@ use async_trait::async_trait;
 use inbox_core::{Assignment, HandlerFuture, Learned, Needs, Source, SourceError};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, eventually,
+    on_each_database, order,
 };
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::{
@@ -297,12 +298,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn missing_tables_are_named_and_migrate_on_start_makes_them() {
         let sandbox = Db::fresh(10).await;
-        Db::run(
-            &sandbox.pool,
-            "DROP TABLE inbox_processed_messages; DROP TABLE inbox_dead_letters; DROP TABLE inbox_attempts;
-             DROP TABLE inbox_messages; DROP TABLE _inbox_migrations",
-        )
-        .await;
+        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
         let broker = MemoryBroker::new();
         let builder = || {
             Inbox::builder(sandbox.pool.clone())
@@ -310,8 +306,8 @@ on_each_database! {
                 .serve(charge::handler())
         };
         let refused = builder().build().await.unwrap_err();
-        assert_eq!(refused.problems().len(), 4, "{refused}");
-        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages"] {
+        assert_eq!(refused.problems().len(), 6, "{refused}");
+        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays"] {
             assert_reported(&refused, &[table, "does not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());
@@ -343,12 +339,7 @@ on_each_database! {
     async fn migrations_are_idempotent_and_run_from_several_processes_at_once() {
         let sandbox = Db::fresh(10).await;
         migrate(&sandbox.pool).await.unwrap();
-        Db::run(
-            &sandbox.pool,
-            "DROP TABLE inbox_processed_messages; DROP TABLE inbox_dead_letters; DROP TABLE inbox_attempts;
-             DROP TABLE inbox_messages; DROP TABLE _inbox_migrations",
-        )
-        .await;
+        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
         for _ in 0..5 {
             let other = sandbox.another_pool(3).await;
             let tasks: Vec<_> = [&sandbox.pool, &other, &sandbox.pool, &other]
@@ -357,15 +348,10 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 3);
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 5);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
-            Db::run(
-                &sandbox.pool,
-                "DROP TABLE inbox_processed_messages; DROP TABLE inbox_dead_letters; DROP TABLE inbox_attempts;
-                 DROP TABLE inbox_messages; DROP TABLE _inbox_migrations",
-            )
-            .await;
+            Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
         }
     }
 
@@ -387,7 +373,7 @@ on_each_database! {
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 10 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 13);
+        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 15);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
     }
 
@@ -641,10 +627,13 @@ mod mysql_only {
     async fn a_migration_that_was_cut_off_is_run_again() {
         let sandbox = MySql::fresh(5).await;
         let cut_off = "DROP TABLE inbox_messages; UPDATE _inbox_migrations SET success = FALSE WHERE version >= 2";
-        MySql::run(&sandbox.pool, cut_off).await;
-        migrate(&sandbox.pool).await.unwrap();
+        let at_their_ends = "UPDATE _inbox_migrations SET success = FALSE";
+        for sql in [cut_off, at_their_ends] {
+            MySql::run(&sandbox.pool, sql).await;
+            migrate(&sandbox.pool).await.unwrap();
+        }
         let done = "SELECT count(*) FROM _inbox_migrations WHERE success";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 3);
+        assert_eq!(MySql::number(&sandbox.pool, done).await, 5);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }

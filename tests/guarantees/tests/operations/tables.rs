@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, unique,
+    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database,
+    order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
@@ -27,12 +28,7 @@ on_each_database! {
     pub(super) async fn used(tables: Tables, qualified: impl Fn(&str) -> String) {
         let sandbox = Db::fresh(10).await;
         // What the names could be confused with must stay untouched.
-        Db::run(
-            &sandbox.pool,
-            "DROP TABLE inbox_processed_messages; DROP TABLE inbox_dead_letters; DROP TABLE inbox_attempts;
-             DROP TABLE inbox_messages; DROP TABLE _inbox_migrations",
-        )
-        .await;
+        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         let broker = MemoryBroker::new();
@@ -65,7 +61,8 @@ on_each_database! {
         // Of the failing one and the undecodable one: each dead letter with an id has a counted failure.
         assert_eq!(count(tables.attempts_name()).await, 2);
         assert_eq!(count(tables.messages_name()).await, 0);
-        assert_eq!(count(tables.migrations_name()).await, 3);
+        assert_eq!(count(tables.replays_name()).await, 0);
+        assert_eq!(count(tables.migrations_name()).await, 5);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -81,6 +78,8 @@ on_each_database! {
             .dead_letters("größte-Post")
             .attempts("Versuche %s $1 ?1")
             .messages("\u{2026}wartet")
+            .locks("In Use")
+            .replays("Noch einmal")
             .migrations("In Box 2");
         used(tables, quoted::<Db>).await;
     }
@@ -96,6 +95,8 @@ on_each_database! {
                 Tables::default().dead_letters(name),
                 Tables::default().attempts(name),
                 Tables::default().messages(name),
+                Tables::default().locks(name),
+                Tables::default().replays(name),
                 Tables::default().migrations(name),
                 Tables::default().schema(name),
             ] {

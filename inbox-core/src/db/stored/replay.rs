@@ -1,0 +1,170 @@
+//! Queues done messages again, and keeps the record of each replay, which is also its bookmark.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use super::order::Advancing;
+use super::rows::{StoredRows, has_id};
+use super::selection::{RowKey, Scan, Selection};
+use crate::db::driver::Query;
+use crate::db::time::moment;
+
+/// The condition for what [`StoredRows::of_replay`] binds.
+const BY_ID: &str = "replay_id = $1 AND messages_table = $2";
+
+/// Under which id, by whom and why messages are replayed. None of them may be blank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayRequest<'a> {
+    /// A name of your choice, such as a ticket's, of at most 255 bytes. Under one id nothing is replayed twice.
+    pub id: &'a str,
+    /// Who does it; at most 255 bytes.
+    pub by: &'a str,
+    /// Why; at most 4,000 bytes.
+    pub why: &'a str,
+}
+
+/// A row of `inbox_replays`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayRecord {
+    /// The replay's id.
+    pub id: String,
+    /// Who began it.
+    pub by: String,
+    /// Why.
+    pub why: String,
+    /// What was selected, as [`Selection::to_json`] writes it.
+    pub selection: String,
+    /// How many messages it has queued.
+    pub messages: u64,
+    /// When it began.
+    pub started_at: SystemTime,
+    /// When all were queued; `None` while it runs, and after an interruption.
+    pub finished_at: Option<SystemTime>,
+    last_row: i64,
+}
+
+impl Scan<'_> {
+    /// Leaves out what a replay has queued, and what was not done when it began.
+    pub const fn continue_replay(&mut self, record: &ReplayRecord) {
+        self.after = record.last_row;
+        self.ended_by = Some(record.started_at);
+        if record.finished_at.is_some() {
+            self.through = record.last_row;
+        }
+    }
+}
+
+impl<'c, Db: Advancing> StoredRows<'c, Db> {
+    /// The record of a replay.
+    pub async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
+        let select = format!(
+            "SELECT replayed_by, reason, selection, messages, last_row, {}, {} FROM {} WHERE {BY_ID}",
+            Db::epoch_microseconds("started_at"),
+            Db::epoch_microseconds("finished_at"),
+            Db::table_names(self.statements).replays,
+        );
+        let Some(row) = self.of_replay(id, select).optional(self.conn).await? else {
+            return Ok(None);
+        };
+        Ok(Some(ReplayRecord {
+            id: id.to_owned(),
+            by: row.text(0)?,
+            why: row.text(1)?,
+            selection: row.text(2)?,
+            messages: row.integer(3)?,
+            last_row: row.integer(4)?,
+            started_at: moment(row.integer(5)?),
+            finished_at: row.optional_integer(6)?.map(moment),
+        }))
+    }
+
+    /// Locks the record under the request's id, after making it if there is none.
+    pub async fn lock_replay(
+        &mut self,
+        request: ReplayRequest<'_>,
+        selection: &Selection,
+    ) -> sqlx::Result<ReplayRecord> {
+        let (replays, now) = (&Db::table_names(self.statements).replays, Db::CURRENT_TIME);
+        let key = "replay_id, messages_table";
+        let or_lock = Db::on_conflict(replays, key, &[("messages", "excluded.messages")], "FALSE");
+        let upsert = format!(
+            "INSERT INTO {replays} ({key}, replayed_by, reason, selection, messages, last_row, started_at) \
+             VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
+        );
+        self.of_replay(request.id, upsert)
+            .text(request.by)
+            .text(request.why)
+            .text(selection.to_json().as_str())
+            .execute(self.conn)
+            .await?;
+        self.replay_record(request.id)
+            .await?
+            .ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Adds a batch to a record that is locked; an empty batch finishes it.
+    pub async fn note_replayed(
+        &mut self,
+        id: &str,
+        batch: &[RowKey],
+    ) -> sqlx::Result<ReplayRecord> {
+        let changes = match batch.last() {
+            Some(last) => format!(
+                "messages = messages + {}, last_row = {}",
+                batch.len(),
+                last.id
+            ),
+            None => format!("finished_at = {}", Db::CURRENT_TIME),
+        };
+        let replays = &Db::table_names(self.statements).replays;
+        let update = self.of_replay(id, format!("UPDATE {replays} SET {changes} WHERE {BY_ID}"));
+        // If a trigger swallowed it, the batch would be queued again and again.
+        let is_written = update.uncached().execute(self.conn).await? > 0;
+        self.replay_record(id)
+            .await?
+            .filter(|_| is_written)
+            .ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Makes done rows due again, each in the line of its aggregate. After `false` the transaction must be rolled back:
+    /// one of them is no longer done.
+    pub async fn requeue_done(&mut self, batch: &[RowKey]) -> sqlx::Result<bool> {
+        // Sorted, so that two replays take the locks in the same order.
+        let mut aggregates = BTreeMap::<_, Vec<_>>::new();
+        for row in batch {
+            if let Some(key) = row.ordering_key.as_deref() {
+                aggregates.entry(&row.consumer).or_default().push(key);
+            }
+        }
+        for consumer in aggregates.keys() {
+            self.lock_order(consumer).await?;
+        }
+        let changes = format!(
+            "status = CASE WHEN ordering_key IS NULL THEN 'pending' ELSE 'waiting' END, \
+             received_at = COALESCE(received_at, stored_at), \
+             stored_at = {now}, next_attempt_at = {now}, claimed_at = NULL, done_at = NULL, lost_leases = 0",
+            now = Db::CURRENT_TIME
+        );
+        let done = format!(
+            "{} AND status = 'done'",
+            has_id(batch.iter().map(|row| row.id))
+        );
+        if self.update(&changes, &done).await? != batch.len() {
+            return Ok(false);
+        }
+        for (consumer, keys) in aggregates {
+            self.advance_or_wait(consumer, &keys).await?;
+        }
+        Ok(true)
+    }
+
+    /// Inboxes with tables of their own may share the table of replays, and use the same ids.
+    fn of_replay<'a>(&self, id: &'a str, text: String) -> Query<'a, Db>
+    where
+        'c: 'a,
+    {
+        let messages = &Db::table_names(self.statements).messages_unqualified;
+        Query::new(text).id(id).id(messages.as_str())
+    }
+}

@@ -1,0 +1,352 @@
+//! What an operator can do with stored messages: resume, skip, replay, rehearse, and say how long they are kept.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
+use inbox_guarantees::{
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
+    order,
+};
+use inbox_runtime::dead_letters::{DeadLetterQuery, Replay};
+use inbox_runtime::stored::{ReplayRequest, Selection, StoppedAggregate, StoredMessages};
+use inbox_runtime::{
+    Attempt, Envelope, HandlerError, Inbox, MessageId, OperatorError, PurgePolicy, State, Tables,
+    Tx, inbox_handler,
+};
+use sqlx::Database as _;
+use tokio::sync::Notify;
+
+const DAY: i64 = 24 * 60 * 60;
+const FAIL: [Step; 1] = [Step::Fail("the account is closed")];
+const REQUEST: ReplayRequest<'_> = ReplayRequest {
+    id: "fix-1",
+    by: "ada",
+    why: "the VAT was wrong",
+};
+
+async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, StoredMessages<Db>) {
+    let sandbox = Db::fresh(8).await;
+    let stored = StoredMessages::open(sandbox.pool.clone(), &Tables::default())
+        .await
+        .unwrap();
+    (sandbox, stored)
+}
+
+/// Orders that billing has just done, with their claims.
+async fn done<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: impl IntoIterator<Item: AsRef<str>>) {
+    let now = Db::in_seconds(-1);
+    let (mut rows, mut claims) = (Vec::new(), Vec::new());
+    for id in ids {
+        let (id, order) = (id.as_ref(), order(id.as_ref()));
+        let (headers, payload) = (order.to_document(), str::from_utf8(&order.payload).unwrap());
+        rows.push(format!(
+            "('{id}', 'billing', 'orders', 'done', '{headers}', '{payload}', {now}, {now}, {now})"
+        ));
+        claims.push(format!("('{id}', 'billing')"));
+    }
+    let insert = format!(
+        "INSERT INTO inbox_messages (message_id, consumer_name, source, status, headers, payload,
+             received_at, next_attempt_at, done_at)
+         VALUES {}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES {}",
+        rows.join(","),
+        claims.join(",")
+    );
+    Db::run(&sandbox.pool, &insert).await;
+}
+
+/// Changes the rows whose ids are like `pattern`.
+async fn set<Db: TestDatabase>(sandbox: &Sandbox<Db>, pattern: &str, changes: &str) {
+    let update = format!("UPDATE inbox_messages SET {changes} WHERE message_id LIKE '{pattern}'");
+    Db::run(&sandbox.pool, &update).await;
+}
+
+async fn ids_where<Db: TestDatabase>(sandbox: &Sandbox<Db>, condition: &str) -> Vec<String> {
+    let select = format!("SELECT message_id FROM inbox_messages WHERE {condition} ORDER BY id");
+    Db::texts(&sandbox.pool, &select).await
+}
+
+/// The ledger, once nothing more can run.
+async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
+    eventually("nothing more can run", || async {
+        let busy = "status IN ('pending', 'processing') OR claimed_at IS NOT NULL";
+        ids_where(sandbox, busy).await.is_empty()
+    })
+    .await;
+    Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id")
+        .await
+        .join(" ")
+}
+
+async fn the_stopped<Db: TestDatabase>(stored: &StoredMessages<Db>) -> StoppedAggregate {
+    let mut page = stored.stopped(None, None).await.unwrap();
+    assert_eq!((page.aggregates.len(), page.next), (1, None), "{page:?}");
+    page.aggregates.remove(0)
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 1)]
+    async fn charge(
+        order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt, State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        assert_eq!(attempt, Attempt(1));
+        bill!(Db, order, id, tx);
+        script.play(&id, tx).await
+    }
+
+    /// An inbox that has received a, b, c and d of one aggregate.
+    async fn received(sandbox: &Sandbox<Db>, script: Script) -> Stage {
+        let poll = Duration::from_millis(20);
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |inbox| inbox.poll_interval(poll)).await;
+        for id in ["a", "b", "c", "d"] {
+            stage.publish(id);
+        }
+        all_acked(&stage.broker).await;
+        stage
+    }
+
+    /// C06, K12
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resumed_head_runs_before_those_that_wait_or_stops_them_again() {
+        let (sandbox, stored) = opened::<Db>().await;
+        let stage = received(&sandbox, Script::default().first("b", [FAIL.into(), FAIL.into(), vec![]])).await;
+        let mut letter = 0;
+        for replays in 0..2 {
+            assert_eq!(ledger(&sandbox).await, "a");
+            let stopped = the_stopped(&stored).await;
+            assert_eq!((&*stopped.ordering_key, &*stopped.message_id, stopped.waiting), ("acc-1", "b", 2));
+            let entry = stopped.dead_letter.unwrap();
+            assert_eq!((&*entry.failure, entry.replays), ("the account is closed", replays));
+            letter = entry.id;
+            set(&sandbox, "b", "lost_leases = 3").await;
+            assert_eq!(stored.resume(stopped.head, "ada").await.unwrap(), Replay::Queued);
+        }
+        assert_eq!(ledger(&sandbox).await, "a b c d");
+        assert_eq!(stored.dead_letters().replay(letter, "ada").await.unwrap(), Replay::Duplicate);
+        assert_eq!(stored.dead_letters().replay_anyway(letter, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(ledger(&sandbox).await, "a b c d b");
+        stage.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_is_forgotten() {
+        let (sandbox, stored) = opened::<Db>().await;
+        let stage = received(&sandbox, Script::default().once("a", FAIL).once("c", FAIL)).await;
+        assert_eq!(ledger(&sandbox).await, "");
+        let a = the_stopped(&stored).await;
+        stored.skip(a.head, "ada").await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "b");
+        let again = stored.skip(a.head, "ada").await;
+        assert!(matches!(again, Err(OperatorError::NotStopped { .. })), "{again:?}");
+
+        let a = a.dead_letter.unwrap().id;
+        for answer in [Replay::Queued, Replay::AlreadyQueued] {
+            assert_eq!(stored.dead_letters().replay(a, "ada").await.unwrap(), answer);
+        }
+        stored.dead_letters().discard(a, "ada").await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "b");
+
+        let c = the_stopped(&stored).await.dead_letter.unwrap().id;
+        stored.dead_letters().discard(c, "ada").await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "b a d");
+        stage.deliver("c").await;
+        assert_eq!(ledger(&sandbox).await, "b a d c");
+        stage.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_that_was_refused_on_receipt_is_stored_by_the_replay_of_its_dead_letter() {
+        let (sandbox, stored) = opened::<Db>().await;
+        let stage = received(&sandbox, Script::default()).await;
+        // It can be decoded, but has no ordering key.
+        stage.broker.publish("orders", Envelope::new(r#"["acc-1", 100]"#).id("e").message_type("Terse"));
+        all_acked(&stage.broker).await;
+        assert_eq!(ledger(&sandbox).await, "a b c d");
+        stored.dead_letters().replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "a b c d e");
+        stored.replay(&Selection::new().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "a b c d e e");
+        stage.stop().await;
+    }
+
+    #[tokio::test]
+    async fn stopped_aggregates_are_listed_page_by_page() {
+        let (sandbox, stored) = opened::<Db>().await;
+        done(&sandbox, (0..52).map(|n| n.to_string())).await;
+        set(&sandbox, "%", "status = 'stopped', ordering_key = message_id").await;
+        set(&sandbox, "7", "consumer_name = 'mail'").await;
+        let first = stored.stopped(Some("billing"), None).await.unwrap();
+        let second = stored.stopped(Some("billing"), first.next).await.unwrap();
+        assert_eq!((first.aggregates.len(), second.aggregates.len(), second.next), (50, 1, None));
+        let resumed = stored.resume(second.aggregates[0].head, "ada").await;
+        assert!(matches!(resumed, Err(OperatorError::NoDeadLetter { .. })), "{resumed:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replay_runs_in_order_and_once_under_its_id() {
+        let (sandbox, stored) = opened::<Db>().await;
+        let stage = received(&sandbox, Script::default().first("a", [vec![], FAIL.into(), vec![]])).await;
+        assert_eq!(ledger(&sandbox).await, "a b c d");
+        let selection = Selection::new().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
+        assert_eq!(stored.dry_run(&selection).await.unwrap().to_string(), "3 messages would be replayed");
+
+        let at_once = join_all([(); 3].map(|()| stored.replay(&selection, REQUEST, |_| {}))).await;
+        assert_eq!(at_once.into_iter().map(|replayed| replayed.unwrap().queued).sum::<u64>(), 3);
+        assert_eq!(ledger(&sandbox).await, "a b c d", "the first fails, and holds up the others");
+        stored.resume(the_stopped(&stored).await.head, "ada").await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "a b c d a c d");
+
+        let again = stored.replay(&selection, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
+        assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages now, and 3 before");
+        assert_eq!((&*again.record.by, &*again.record.why), (REQUEST.by, REQUEST.why));
+        let other = stored.replay(&Selection::new(), REQUEST, |_| {}).await;
+        assert!(matches!(other, Err(OperatorError::ReplayIdUsed { .. })), "{other:?}");
+        stage.deliver("c").await;
+        assert_eq!(ledger(&sandbox).await, "a b c d a c d");
+        stage.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_interrupted_replay_goes_on_where_it_was() {
+        let (sandbox, stored) = opened::<Db>().await;
+        done(&sandbox, (0..1200).map(|n| n.to_string())).await;
+        set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
+        let (all, interrupt) = (Selection::new(), Notify::new());
+        tokio::select! {
+            biased;
+            () = interrupt.notified() => {}
+            ended = stored.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
+        }
+        assert_eq!(sandbox.claims_total().await, 700);
+        // Workers finish what is queued, by a clock that is behind, and the one that was not done at the start.
+        set(&sandbox, "%", &format!("status = 'done', next_attempt_at = {}", Db::in_seconds(-DAY))).await;
+        set(&sandbox, "700", &format!("next_attempt_at = {}", Db::in_seconds(1))).await;
+
+        let mut seen = Vec::new();
+        let rest = stored.replay(&all, REQUEST, |progress| seen.push(progress.to_string())).await.unwrap();
+        assert_eq!(seen, ["1000 of 1199", "1199 of 1199"]);
+        assert_eq!((rest.queued, rest.record.messages), (699, 1199));
+        let expected: Vec<_> = (500..1200).filter(|n| *n != 700).map(|n| n.to_string()).collect();
+        assert_eq!(ids_where(&sandbox, "status = 'pending' AND done_at IS NULL").await, expected);
+        assert_eq!((sandbox.claims_total().await, sandbox.claims("700").await), (1, 1));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_that_is_purged_under_a_replay_keeps_its_claim() {
+        let (sandbox, stored) = opened::<Db>().await;
+        done(&sandbox, ["purged", "kept"]).await;
+        let mut purge = sandbox.pool.begin().await.unwrap();
+        sqlx::query("DELETE FROM inbox_messages WHERE message_id = 'purged'").execute(&mut *purge).await.unwrap();
+        let replay = tokio::spawn(async move { stored.replay(&Selection::new(), REQUEST, |_| {}).await });
+        Db::until_one_waits(&sandbox.pool).await;
+        purge.commit().await.unwrap();
+        assert_eq!(replay.await.unwrap().unwrap().queued, 1);
+        assert_eq!((sandbox.claims("purged").await, sandbox.claims("kept").await), (1, 0));
+    }
+
+    #[tokio::test]
+    async fn a_selection_takes_what_is_done_and_meets_all_its_conditions() {
+        let (sandbox, stored) = opened::<Db>().await;
+        done(&sandbox, ["old", "mail", "paid", "dead", "plain"]).await;
+        set(&sandbox, "old", &format!("received_at = {}", Db::in_seconds(-2 * DAY))).await;
+        set(&sandbox, "mail", "consumer_name = 'mail'").await;
+        set(&sandbox, "paid", "message_type = 'OrderPaid'").await;
+        set(&sandbox, "dead", "status = 'dead'").await;
+        let (all, yesterday) = (Selection::new, SystemTime::now() - Duration::from_hours(24));
+        for (selection, count) in [
+            (all(), 4),
+            (all().consumer("mail"), 1),
+            (all().message_type("OrderPaid"), 1),
+            (all().until(yesterday), 1),
+            (all().since(yesterday).consumer("billing"), 2),
+            (all().message_ids(["old", "PAID", "dead", "'\0"]), 1),
+            (all().message_ids([""; 0]), 0),
+        ] {
+            assert_eq!(stored.dry_run(&selection).await.unwrap().messages, count, "{selection:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rehearsal_finds_what_would_fail_and_changes_nothing() {
+        let sandbox = Db::fresh(8).await;
+        let write = || swallow("UPDATE accounts SET balance = 7");
+        let mut cases = vec![
+            ("fails", vec![Step::Fail("no\x1b[2J")], "no"),
+            ("panics", vec![Step::Panic("a bug")], "panicked: a bug"),
+            ("commits", vec![run("COMMIT")], "database"),
+            ("undecodable", vec![], "decode"),
+            ("foreign", vec![], "no handler"),
+        ];
+        if Db::NAME != "MySQL" {
+            let table = "CREATE TABLE cards (account TEXT REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
+            Db::run(&sandbox.pool, table).await;
+            cases.push(("deferred", vec![run("INSERT INTO cards VALUES ('nobody')")], "COMMIT was refused"));
+            cases.push(("escapes", vec![swallow("COMMIT"), write()], "ended the inbox transaction"));
+        }
+        if Db::NAME == "PostgreSQL" {
+            cases.push(("swallows", vec![swallow("SELECT 1 / 0")], "division by zero"));
+        }
+        done(&sandbox, ["good", "stopped"].into_iter().chain(cases.iter().map(|case| case.0))).await;
+        done(&sandbox, (0..39).map(|n| n.to_string())).await;
+        set(&sandbox, "undecodable", "payload = '?'").await;
+        set(&sandbox, "foreign", "consumer_name = 'mail'").await;
+        set(&sandbox, "stopped", "status = 'stopped'").await;
+        let claims = sandbox.claims_total().await;
+        let script = cases.iter().fold(Script::default(), |script, case| script.always(case.0, case.1.clone()));
+        let inbox = Inbox::builder(sandbox.pool.clone()).register(charge::handler()).state(script).build().await.unwrap();
+
+        let report = inbox.rehearse(&Selection::new(), |_| {}).await.unwrap();
+        let (failed, first) = (cases.len(), r#""fails" of `billing`, because no\u{1b}[2J"#);
+        let begins = format!("40 of {} would succeed, these {failed} would not:\n  {first}\n", 40 + failed);
+        assert!(report.to_string().starts_with(&begins), "{report}");
+        for (found, (id, _, says)) in report.failures.iter().zip(cases) {
+            assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
+        }
+        let dead = tokio::spawn(async move { inbox.rehearse_dead(&Selection::new(), |_| {}).await });
+        assert_eq!(dead.await.unwrap().unwrap().to_string(), "1 of 1 would succeed");
+        assert_eq!((sandbox.ledger_total().await, sandbox.balance("acc-1").await), (0, 0));
+        assert_eq!(sandbox.claims_total().await, claims);
+        Db::assert_clean(&sandbox.pool).await;
+    }
+
+    #[inbox_handler(consumer = "billing", mode = "stored", timeout = "50ms")]
+    async fn hang(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        std::future::pending().await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rehearsal_goes_on_after_a_time_out() {
+        let sandbox = Db::fresh(8).await;
+        done(&sandbox, ["a", "b"]).await;
+        let inbox = Inbox::builder(sandbox.pool.clone()).register(hang::handler()).build().await.unwrap();
+        let report = inbox.rehearse(&Selection::new(), |_| {}).await.unwrap();
+        assert_eq!(report.to_string().matches("did not finish within 50ms").count(), 2, "{report}");
+        assert_eq!(sandbox.ledger_total().await, 0);
+    }
+
+    /// K13
+    #[tokio::test(flavor = "multi_thread")]
+    async fn done_messages_go_after_their_own_time_and_open_ones_stay_with_their_claims() {
+        let sandbox = Db::fresh(8).await;
+        done(&sandbox, ["dead", "stopped", "waiting", "young", "old"]).await;
+        let ago = |days: i64| Db::in_seconds(-days * DAY);
+        set(&sandbox, "%", &format!("received_at = {}, done_at = {}", ago(30), ago(3))).await;
+        set(&sandbox, "young", &format!("done_at = {}", ago(1))).await;
+        for status in ["dead", "stopped", "waiting"] {
+            set(&sandbox, status, &format!("status = '{status}', ordering_key = 'acc-1'")).await;
+        }
+        let expire = format!("UPDATE inbox_processed_messages SET received_at = {} WHERE message_id <> 'old'", ago(30));
+        Db::run(&sandbox.pool, &expire).await;
+        let inbox = Inbox::builder(sandbox.pool.clone())
+            .register(hang::handler())
+            .keep_stored(Duration::from_hours(48))
+            .purge(PurgePolicy::default().interval(Duration::from_secs(1)));
+        let running = Running::start(inbox.build().await.unwrap());
+        eventually("a message is purged", || async { ids_where(&sandbox, "TRUE").await.len() < 5 }).await;
+        running.stop().await;
+        assert_eq!(ids_where(&sandbox, "TRUE").await, ["dead", "stopped", "waiting", "young"]);
+        let claims = "SELECT message_id FROM inbox_processed_messages ORDER BY message_id";
+        assert_eq!(Db::texts(&sandbox.pool, claims).await, ["dead", "old", "stopped", "waiting"]);
+    }
+}
