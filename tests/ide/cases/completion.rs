@@ -121,6 +121,16 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
         offered: FIELDS,
     },
     Completion {
+        name: "the message after a half-typed mode",
+        text: r#"
+#[inbox_handler(consumer = "billing", not_before = "header:x-due", mode = "sto")]
+async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    order.$0
+}
+"#,
+        offered: FIELDS,
+    },
+    Completion {
         name: "the message after half an option in the parentheses of the retries",
         text: r#"
 #[inbox_handler(consumer = "billing", retry(first = "200ms", longest = ))]
