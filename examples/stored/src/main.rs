@@ -1,0 +1,170 @@
+//! A bad week of a slow service that stores its messages first: a crash, a dead head, a wrong tax rate.
+//!
+//! ```text
+//! cargo run -p stored
+//! ```
+//!
+//! The service is in `service.rs`. This file is what happens to it, and what its operator does.
+
+mod books;
+mod service;
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::stored::{ReplayRequest, Selection, StoredMessages};
+use inbox_runtime::{BoxError, Envelope, Inbox, Tables};
+use serde_json::json;
+use sqlx::Sqlite;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use crate::books::{Books, CUSTOMERS};
+use crate::service::{RENDERING, Rates, release};
+
+const FIRST: Rates = &[("DE", 16)];
+const WITH_AUSTRIA: Rates = &[("DE", 16), ("AT", 20)];
+const HASTY_FIX: Rates = &[("DE", 19), ("AU", 20)];
+const RIGHT: Rates = &[("DE", 19), ("AT", 20)];
+
+/// Set for the process that will be killed: the path of the database.
+const CHILD: &str = "STORED_EXAMPLE_CHILD";
+
+/// After this time something is wrong, and either process gives up.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    match std::env::var_os(CHILD) {
+        None => timeout(PATIENCE, week()).await?,
+        Some(file) => timeout(PATIENCE, receive_orders(file.as_ref())).await?,
+    }
+}
+
+async fn week() -> Result<(), BoxError> {
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("invoices.db");
+    let mut books = Books::open(&file).await?;
+    let stored = StoredMessages::open(books.pool.clone(), &Tables::default()).await?;
+
+    crash(&mut books, &file).await?;
+    dead_head(&mut books, &stored).await?;
+    replay(&mut books, &stored).await?;
+    books.check(8 * 119 + 120).await
+}
+
+/// The child process. Its broker dies with it, so only the database can know of the orders afterwards.
+async fn receive_orders(file: &Path) -> Result<(), BoxError> {
+    let broker = MemoryBroker::new();
+    for number in 1..=3 {
+        for customer in CUSTOMERS {
+            let id = format!("{customer}-{number}");
+            let country = if id == "bob-2" { "AT" } else { "DE" };
+            let order =
+                json!({ "customer": customer, "number": number, "country": country, "net": 100 });
+            broker.publish("orders", Envelope::new(order.to_string()).id(id));
+        }
+    }
+    let inbox = release(&Books::open(file).await?.pool, FIRST)
+        .source("orders", broker.queue("orders"))
+        .prefetch(16)
+        .build()
+        .await?;
+    run_during(inbox, async {
+        broker.until_idle().await;
+        println!("All nine are stored and acked. The handler takes its time:");
+        std::future::pending().await
+    })
+    .await
+}
+
+async fn crash(books: &mut Books, file: &Path) -> Result<(), BoxError> {
+    println!("Monday: three customers send three orders each.");
+    let mut child = Command::new(std::env::current_exe()?)
+        .env(CHILD, file)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let output = child.stdout.take().ok_or("the service has no output")?;
+    let acked = BufReader::new(output).lines().next_line().await?;
+    println!("{}", acked.ok_or("the service did not start")?);
+
+    books.watch(2).await?;
+    sleep(RENDERING / 2).await;
+    child.kill().await?;
+    println!(
+        "The process is killed in the middle of an invoice ({}).",
+        child.wait().await?
+    );
+    Ok(())
+}
+
+async fn dead_head(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<(), BoxError> {
+    println!(
+        "\nTuesday: a new process goes on. The interrupted order comes back when its lease is over."
+    );
+    let inbox = release(&books.pool, FIRST).build().await?;
+    let stopped = run_during(inbox, async {
+        books.watch(5).await?;
+        loop {
+            match stored.stopped(None, None).await?.aggregates.pop() {
+                Some(aggregate) => return Ok(aggregate),
+                None => sleep(RENDERING).await,
+            }
+        }
+    })
+    .await?;
+    let letter = stopped.dead_letter.ok_or("the head has no dead letter")?;
+    println!(
+        "Customer {} is stopped at {} ({}), with {} more waiting.",
+        stopped.ordering_key, stopped.message_id, letter.failure, stopped.waiting
+    );
+
+    println!("\nWednesday: a release knows Austria, and the operator resumes that customer.");
+    let inbox = release(&books.pool, WITH_AUSTRIA).build().await?;
+    stored.resume(stopped.head, "grace").await?;
+    run_during(inbox, books.watch(2)).await
+}
+
+async fn replay(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<(), BoxError> {
+    println!(
+        "\nThursday: Germany's rate is 19 %, not 16. A rehearsal runs a fix and rolls it back."
+    );
+    let orders = Selection::new().consumer("invoices");
+    let inbox = release(&books.pool, HASTY_FIX).build().await?;
+    println!("The first fix: {}", inbox.rehearse(&orders, |_| {}).await?);
+    let inbox = release(&books.pool, RIGHT).build().await?;
+    println!(
+        "The second fix: {}.",
+        inbox.rehearse(&orders, |_| {}).await?
+    );
+
+    let request = ReplayRequest {
+        id: "tax-19",
+        by: "grace",
+        why: "the German rate was wrong",
+    };
+    println!(
+        "\nFriday: {}.",
+        stored.replay(&orders, request, |_| {}).await?
+    );
+    run_during(inbox, books.watch(9)).await?;
+    println!(
+        "Once more, by mistake: {}.",
+        stored.replay(&orders, request, |_| {}).await?
+    );
+    Ok(())
+}
+
+/// Runs the inbox until `scene` is over, and shuts it down.
+async fn run_during<T>(
+    inbox: Inbox<Sqlite>,
+    scene: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, BoxError> {
+    let mut result = Err("the inbox stopped by itself".into());
+    inbox.run_until(async { result = scene.await }).await;
+    result
+}
