@@ -42,8 +42,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
+        // The last column makes a database that is read-only fail: for us it is down.
         let select = format!(
-            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_due} ORDER BY claimed_at LIMIT 1), {of_each}",
+            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_due} ORDER BY claimed_at LIMIT 1), \
+             {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
+            for_update = Db::FOR_UPDATE,
             time = Db::epoch_microseconds(now),
         );
         let row = one_row::<Db>(self.conn, select).await?;

@@ -108,7 +108,7 @@ on_each_database! {
         )).await;
         let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.pause_after(1)).await;
-        let late = format!("SELECT count(*) FROM inbox_messages WHERE next_attempt_at > {}", Db::in_seconds(15));
+        let late = format!("SELECT count(*) FROM inbox_messages WHERE status = 'pending' AND next_attempt_at > {}", Db::in_seconds(15));
         eventually("a long delay", || async { Db::number(&sandbox.pool, &late).await == 1 }).await;
         let health = stage.monitor.health();
         assert!(health.fault.is_some() && health.paused_consumers.is_empty(), "{health:?}");
