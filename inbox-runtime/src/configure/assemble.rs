@@ -89,7 +89,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         in_flight: InFlight::new(Arc::clone(&queue)),
         delayed: Delayed::new(Arc::clone(&queue), stop.clone()),
         queue,
-        exclusive: Exclusive::default(),
+        exclusive: [Exclusive::default(), Exclusive::default()],
         to_store,
         backlog,
         monitor: monitor(&any_source, &receivers, stop.clone()),

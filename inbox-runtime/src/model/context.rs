@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, StateMap};
+use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, Mode, StateMap};
 use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) queue: Arc<Queue<Job<Db>>>,
     pub(crate) in_flight: Arc<InFlight<Identity, Job<Db>>>,
     pub(crate) delayed: Delayed<Job<Db>>,
-    pub(crate) exclusive: Exclusive,
+    /// For inline handlers, and for stored ones.
+    pub(crate) exclusive: [Exclusive; 2],
     /// To the task that stores messages. The prefetch of their sources is its bound.
     pub(crate) to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
@@ -57,11 +58,17 @@ impl<Db: InboxDatabase> Context<Db> {
         }
     }
 
+    /// Lets a message run alone among those of its mode, so that an inline handler never waits for a slow stored one.
+    /// A single worker needs no such care.
+    pub(crate) fn exclusive_among(&self, mode: Mode) -> &Exclusive {
+        &self.exclusive[usize::from(mode == Mode::Stored && self.concurrency.get() > 1)]
+    }
+
     /// Where the database has one writer, waits until no handler runs. SQLite's own lock is not fair: a busy worker
     /// would take it again and again.
     pub(crate) async fn turn_to_write(&self) -> Option<Permit> {
         match Db::MAX_CONCURRENCY {
-            Some(1) => Some(self.exclusive.exclusive().await),
+            Some(1) => Some(self.exclusive_among(Mode::Inline).exclusive().await),
             _ => None,
         }
     }

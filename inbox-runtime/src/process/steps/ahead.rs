@@ -26,14 +26,14 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
     {
         return;
     }
-    let Some(permit) = cx.exclusive.try_shared() else {
-        return;
-    };
     let job = cx.queue.try_take(worker.number);
     match job.and_then(|job| gather(cx, worker.number, job)) {
         Some(Work::Group(mut next)) if next.is_fresh && lingers_until(&next).is_none() => {
-            next.permit = Some(permit);
-            worker.next = Some(next);
+            next.permit = cx.exclusive_among(next.handler.spec.mode).try_shared();
+            match next.permit {
+                Some(_) => worker.next = Some(next),
+                None => next.put_back(cx),
+            }
         }
         Some(Work::Group(other)) => other.put_back(cx),
         Some(Work::Refused(job, _) | Work::NotDue(job)) => cx.queue.put_back(job),

@@ -64,13 +64,14 @@ async fn wait_for_permit<Db: InboxDatabase>(
     group: &mut Group<Db>,
 ) -> Result<(), Retry> {
     let cx = worker.cx;
-    group.permit = group.permit.take().or_else(|| cx.exclusive.try_shared());
+    let exclusive = cx.exclusive_among(group.handler.spec.mode);
+    group.permit = group.permit.take().or_else(|| exclusive.try_shared());
     if group.permit.is_none() {
         // The only worker waits for no other handler, just for a turn to write.
         if cx.concurrency.get() > 1 {
             Box::pin(worker.rest()).await;
         }
-        group.permit = cx.unless_stopped(cx.exclusive.shared()).await;
+        group.permit = cx.unless_stopped(exclusive.shared()).await;
     }
     if cx.stop.is_cancelled() || group.members[0].job.is_void() {
         if let Some((session, _)) = worker.claimed_ahead.take() {

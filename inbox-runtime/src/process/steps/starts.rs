@@ -32,7 +32,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     Box::pin(write(worker, group, below)).await
 }
 
-/// Waits until no other handler runs, then counts the start.
+/// Waits until no other handler of its mode runs, then counts the start.
 pub(super) async fn count_exclusively<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
@@ -40,7 +40,9 @@ pub(super) async fn count_exclusively<Db: InboxDatabase>(
     let cx = worker.cx;
     group.permit = None;
     worker.rest().await;
-    let permit = cx.unless_stopped(cx.exclusive.exclusive()).await;
+    let permit = cx
+        .unless_stopped(cx.exclusive_among(group.handler.spec.mode).exclusive())
+        .await;
     group.permit = Some(permit.ok_or(Retry::Requeue)?);
     write(worker, group, None).await?;
     Ok(())
