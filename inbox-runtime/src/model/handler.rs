@@ -36,3 +36,17 @@ pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
 pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
     spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
 }
+
+/// The one handler of a message that waited in the database for a consumer. Its source only decides among several,
+/// because it may have been renamed or removed since.
+pub(crate) fn handler_of_row<'h, Db: InboxDatabase>(
+    handlers: &'h [Arc<Registered<Db>>],
+    consumer: &str,
+    source: &str,
+    type_name: Option<&str>,
+) -> Option<&'h Arc<Registered<Db>>> {
+    handlers
+        .iter()
+        .filter(|handler| handler.spec.consumer == consumer && takes_type(&handler.spec, type_name))
+        .max_by_key(|handler| listens_to(&handler.spec, source))
+}

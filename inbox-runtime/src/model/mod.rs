@@ -17,7 +17,7 @@ mod wording;
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS, Spent};
 pub(crate) use backlog::{Backlog, Flag, LaneBacklog};
 pub(crate) use context::{Context, Identity};
-pub(crate) use handler::{Registered, listens_to, takes_type};
+pub(crate) use handler::{Registered, handler_of_row, listens_to, takes_type};
 pub(crate) use job::{Job, Status, UNROUTED_LANE};
 pub(crate) use outcome::{Finished, Outcome, Retry};
 pub(crate) use receipt::{Receipt, Stored};

@@ -10,7 +10,7 @@ use inbox_core::{
 use super::steps::{Fence, call_once};
 use super::worker::Failure;
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::model::{Context, Registered, takes_type};
+use crate::model::{Context, Registered, handler_of_row};
 use crate::operate::stored::{Progress, Rehearsal};
 use crate::operate::{Access, OperatorError, release, rolled_back};
 
@@ -73,13 +73,13 @@ fn identify<'a, Db: InboxDatabase>(
     let envelope = content.envelope.as_ref().map_err(FailureText::new)?;
     let id = MessageId::new(&row.message_id).map_err(FailureText::new)?;
     let type_name = envelope.type_name();
-    let handler = handlers
-        .iter()
-        .find(|handler| {
-            handler.consumer.as_str() == row.consumer
-                && takes_type(&handler.spec, type_name.as_deref())
-        })
-        .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
+    let handler = handler_of_row(
+        handlers,
+        &row.consumer,
+        &content.source,
+        type_name.as_deref(),
+    )
+    .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
     Ok((handler, id, envelope))
 }
 

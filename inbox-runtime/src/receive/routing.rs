@@ -9,7 +9,8 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
-    Context, Job, Receipt, Registered, Route, Status, Stored, listens_to, takes_type,
+    Context, Job, Receipt, Registered, Route, Status, Stored, handler_of_row, listens_to,
+    takes_type,
 };
 
 /// Why no handler gets a message.
@@ -68,13 +69,14 @@ fn handlers<Db: InboxDatabase>(
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
     let takes = |handler: &&Arc<Registered<Db>>| {
-        let is_meant = match stored.and_then(|stored| stored.consumer.as_deref()) {
-            Some(consumer) => handler.consumer.as_str() == consumer,
-            None => listens_to(&handler.spec, &route.source),
-        };
-        is_meant && takes_type(&handler.spec, type_name)
+        listens_to(&handler.spec, &route.source) && takes_type(&handler.spec, type_name)
     };
-    let handlers: SmallVec<_> = route.handlers.iter().filter(takes).cloned().collect();
+    let handlers: SmallVec<_> = match stored.and_then(|stored| stored.consumer.as_deref()) {
+        Some(consumer) => SmallVec::from_iter(
+            handler_of_row(&route.handlers, consumer, &route.source, type_name).cloned(),
+        ),
+        None => route.handlers.iter().filter(takes).cloned().collect(),
+    };
     if !handlers.is_empty() {
         return Ok(handlers);
     }
