@@ -69,6 +69,8 @@ pub(crate) struct Stored {
     /// The aggregate whose head it is.
     pub(crate) aggregate: Option<Aggregate>,
     pub(crate) lost_leases: u32,
+    /// Since it was stored on receipt.
+    pub(crate) age: Option<Duration>,
     /// Since it was last parked, released or replayed.
     pub(crate) waited: Option<Duration>,
     /// Why the row is no message any more.

@@ -105,8 +105,8 @@ pub struct LeasedMessage {
     pub payload: Bytes,
     /// The aggregate whose head it is.
     pub aggregate: Option<Aggregate>,
-    /// Whether it was stored on receipt, and not parked after a failure.
-    pub was_received: bool,
+    /// The time since it was stored on receipt; `None` if it was parked after a failure.
+    pub age: Option<Duration>,
     /// How many earlier leases ran out. Under each an attempt may have begun.
     pub lost_leases: u32,
     /// The time since it was parked, released or replayed; `None` if it never was.
@@ -117,16 +117,17 @@ impl LeasedMessage {
     /// The columns that [`read`](Self::read) expects; `text` says how a column of text is selected.
     pub(in crate::db) fn columns<Db: Dialect>(text: impl FnMut(&str) -> String) -> String {
         format!(
-            "id, {texts}, payload, CASE WHEN received_at IS NOT NULL THEN 1 END, lost_leases, ({now}) - ({since})",
+            "id, {texts}, payload, ({now}) - ({received}), lost_leases, ({now}) - ({since})",
             texts = list(["message_id", "source", "headers", "ordering_key"], text),
             now = Db::epoch_microseconds(Db::CURRENT_TIME),
+            received = Db::epoch_microseconds("received_at"),
             since = Db::epoch_microseconds("NULLIF(stored_at, received_at)"),
         )
     }
 
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
         let payload = Bytes::from(row.bytes(5)?);
-        let waited = Duration::from_micros(row.integer(8)?);
+        let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
         Ok(Self {
             lease: Lease {
                 row: row.integer(0)?,
@@ -137,9 +138,9 @@ impl LeasedMessage {
             envelope: Envelope::from_document(&row.text(3)?, payload.clone()),
             aggregate: row.optional_text(4)?.as_deref().map(Aggregate::new),
             payload,
-            was_received: row.flag(6)?,
+            age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
-            waited: row.optional_integer(8)?.and(Some(waited)),
+            waited: row.optional_integer(8)?.map(time),
         })
     }
 }

@@ -1,11 +1,13 @@
 //! Writes dead letters. Writing one twice loses nothing, so after any error it is simply tried again.
 
+use std::sync::Arc;
+
 use inbox_core::{
     ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom,
     InboxDatabase, Known, MessageId, OnDeadLetter, Session,
 };
 
-use super::pause::unless_paused;
+use super::pause::{unless_for_another_version, unless_paused};
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
 use crate::model::{Context, Finished, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Event;
@@ -184,6 +186,7 @@ async fn unclaimed<Db: InboxDatabase>(
     reason: DeadLetterReason,
     text: &FailureText,
 ) -> Outcome {
+    unless_for_another_version(worker.cx, job, text)?;
     unless_paused(job, text)?;
     let from = job
         .handler
@@ -287,12 +290,15 @@ async fn write<Db: InboxDatabase>(
 }
 
 fn ending<Db: InboxDatabase>(job: &Job<Db>, row: &Stored, reason: DeadLetterReason) -> Ending {
+    let asks_to = |handler: &Arc<Registered<Db>>| {
+        let spec = &handler.spec;
+        Some(spec.consumer) == row.consumer.as_deref()
+            && spec.order_by.is_some()
+            && spec.on_dead_letter == OnDeadLetter::Stop
+    };
     let stops = match &job.handler {
-        Ok(handler) => {
-            handler.spec.order_by.is_some() && handler.spec.on_dead_letter == OnDeadLetter::Stop
-        }
-        // A later version may take its type. A row that cannot be read, nobody will.
-        Err(_) => row.unreadable.is_none(),
+        Ok(handler) => asks_to(handler),
+        Err(_) => row.unreadable.is_none() && job.route.handlers.iter().any(asks_to),
     };
     // After a collision, a message with this id was processed.
     if stops && row.aggregate.is_some() && reason != DeadLetterReason::Collision {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::{FailureText, InboxDatabase};
 
-use crate::model::{Job, Registered, Retry};
+use crate::model::{Context, Job, Registered, Retry, RetryPolicy};
 
 /// How long a message that came from the database waits there. Meanwhile a process that is repaired can take it.
 const IN_THE_DATABASE: Duration = Duration::from_secs(5);
@@ -24,6 +24,31 @@ pub(super) fn unless_paused<Db: InboxDatabase>(
         Some(_) => Retry::Failed(IN_THE_DATABASE),
         None => Retry::Paused,
     })
+}
+
+/// Whoever stored a message had a handler for it. A process that has none, as in a rolling update or after a rollback,
+/// leaves it in the database for a day.
+pub(super) fn unless_for_another_version<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    job: &Job<Db>,
+    refusal: &FailureText,
+) -> Result<(), Retry> {
+    let readable = job
+        .receipt
+        .kept_row()
+        .filter(|row| row.unreadable.is_none());
+    let Some(age) = readable
+        .and_then(|row| row.age)
+        .filter(|age| *age < RetryPolicy::DAY)
+    else {
+        return Ok(());
+    };
+    cx.monitor.report_fault(
+        "a stored message is left for the version that stored it",
+        refusal.as_str(),
+    );
+    let delay = (age / 4).clamp(Duration::from_secs(1), Duration::from_secs(50));
+    Err(Retry::Infrastructure(Some(delay)))
 }
 
 /// The delay of a message that keeps its last attempt. A few come back soon, to find out when the handler works again.

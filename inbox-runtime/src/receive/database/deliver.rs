@@ -64,10 +64,11 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             id: consumer.and(MessageId::new(&message.message_id).ok()),
             lease: message.lease,
             // Either may be of the other mode, during a rolling update.
-            is_kept: message.was_received || backlog.is_stored,
+            is_kept: message.age.is_some() || backlog.is_stored,
             is_done: false.into(),
             aggregate: message.aggregate,
             lost_leases: message.lost_leases,
+            age: message.age,
             waited: message.waited,
             unreadable,
         });
