@@ -10,7 +10,7 @@ use super::handler::Registered;
 use super::outcome::{Outcome, Retry};
 use super::receipt::{Receipt, Stored};
 use super::route::Route;
-use crate::observe::Counters;
+use crate::observe::{Counters, Refusals};
 use crate::wait::{Ordered, OrderingKey, backoff};
 
 /// The lane of the jobs that have no handler. Those of the consumers follow.
@@ -90,20 +90,29 @@ impl<Db: InboxDatabase> Job<Db> {
             .map_or(&self.route.unrouted, |handler| &handler.counters)
     }
 
+    /// The row of refusals that its own would add to.
+    pub(crate) fn refusals(&self) -> &Refusals {
+        if self.is_to_be_stored() {
+            &self.counters().refusals_on_receipt
+        } else {
+            &self.counters().refusals
+        }
+    }
+
     /// Whether it would be one of too many refusals in a row.
     pub(crate) fn is_paused(&self) -> bool {
-        self.counters().refusals.is_paused() && !self.is_among_good()
+        self.refusals().is_paused() && !self.is_among_good()
     }
 
     pub(crate) fn note_refusal(&self) {
         if !self.is_among_good() {
-            self.counters().refusals.note_refusal();
+            self.refusals().note_refusal();
         }
     }
 
     /// Whether others have succeeded while it kept failing. Then it is a bad message, however many end with it.
     fn is_among_good(&self) -> bool {
-        let refusals = &self.counters().refusals;
+        let refusals = self.refusals();
         self.failing_since
             .is_some_and(|since| refusals.has_succeeded_since(since))
     }
@@ -115,7 +124,7 @@ impl<Db: InboxDatabase> Job<Db> {
                 why: Retry::Paused, ..
             } if self.must_be_acked() => self.status = Status::Open,
             Status::Waiting { until, why } if until <= Instant::now() => {
-                let probe = &self.counters().refusals.probe;
+                let probe = &self.refusals().probe;
                 if why == Retry::Paused && self.is_paused() && !probe.take_turn() {
                     self.wait(why);
                 } else {

@@ -93,6 +93,8 @@ pub(crate) struct Counters {
     /// When the last dead letter was made, and which of its series it was.
     series: Mutex<Option<(Instant, u32)>>,
     pub(crate) refusals: Refusals,
+    /// Apart, because a slow stored handler may have no success for long while many good messages are stored.
+    pub(crate) refusals_on_receipt: Refusals,
 }
 
 impl Counters {
@@ -102,6 +104,7 @@ impl Counters {
             failed_in_a_row: AtomicU32::new(0),
             series: Mutex::default(),
             refusals: Refusals::new(pause_after),
+            refusals_on_receipt: Refusals::new(pause_after),
         }
     }
 
@@ -129,6 +132,10 @@ impl Counters {
         let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
         series.take_if(|(last, _)| last.elapsed() >= END_OF_SERIES);
         series
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.refusals.is_paused() || self.refusals_on_receipt.is_paused()
     }
 
     pub(super) fn is_failing(&self) -> bool {

@@ -13,6 +13,7 @@ pub(crate) use counts::{Counters, Event};
 pub(crate) use health::Watched;
 pub use health::{Condition, Health};
 pub use monitor::Monitor;
+pub(crate) use refusals::Refusals;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;

@@ -83,7 +83,7 @@ impl Monitor {
     #[must_use]
     pub fn health(&self) -> Health {
         let state = &*self.0;
-        let is_paused = |counters: &Counters| counters.refusals.is_paused();
+        let is_paused = Counters::is_paused;
         let sources = state.sources.iter();
         let all = state.consumers.iter().chain(&state.unrouted);
         let fault = self.fault().clone();

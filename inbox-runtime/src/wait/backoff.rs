@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+/// How long a message that is paused waits at least: in hand, and in the database if it came from there.
+pub(crate) const PAUSED: Duration = Duration::from_millis(250);
+pub(crate) const PAUSED_IN_THE_DATABASE: Duration = Duration::from_secs(5);
+
 /// The delay before the n-th try to reach a server.
 pub(crate) fn reconnect(tries: u32) -> Duration {
     between(Duration::from_millis(100), Duration::from_secs(5), tries)
@@ -24,7 +28,7 @@ pub(crate) fn misconfigured(tries: u32) -> Duration {
 
 /// The delay before a message that is paused looks again whether it may run.
 pub(crate) fn paused() -> Duration {
-    between(Duration::from_millis(250), Duration::MAX, 1)
+    between(PAUSED, Duration::MAX, 1)
 }
 
 /// Between `first * 2^(n-1)` and twice that, and at most `longest`.

@@ -7,9 +7,7 @@ use std::time::Duration;
 use inbox_core::{FailureText, InboxDatabase};
 
 use crate::model::{Context, Job, Registered, Retry, RetryPolicy};
-
-/// How long a message that came from the database waits there. Meanwhile a process that is repaired can take it.
-const IN_THE_DATABASE: Duration = Duration::from_secs(5);
+use crate::wait::backoff::PAUSED_IN_THE_DATABASE;
 
 /// `Ok`: this refusal is the message's own affair.
 pub(super) fn unless_paused<Db: InboxDatabase>(
@@ -20,10 +18,7 @@ pub(super) fn unless_paused<Db: InboxDatabase>(
     if !is_paused(job, refusal) || job.must_be_acked() {
         return Ok(());
     }
-    Err(match job.receipt.stored {
-        Some(_) => Retry::Failed(IN_THE_DATABASE),
-        None => Retry::Paused,
-    })
+    Err(Retry::Paused)
 }
 
 /// Whoever stored a message had a handler for it. A process that has none, as in a rolling update or after a rollback,
@@ -54,7 +49,7 @@ pub(super) fn unless_for_another_version<Db: InboxDatabase>(
 /// The delay of a message that keeps its last attempt. A few come back soon, to find out when the handler works again.
 pub(super) fn delay_of_spared<Db: InboxDatabase>(handler: &Registered<Db>) -> Duration {
     if handler.counters.refusals.probe.take_turn() {
-        IN_THE_DATABASE.min(handler.retry.longest)
+        PAUSED_IN_THE_DATABASE.min(handler.retry.longest)
     } else {
         handler.retry.longest
     }
@@ -63,7 +58,7 @@ pub(super) fn delay_of_spared<Db: InboxDatabase>(handler: &Registered<Db>) -> Du
 /// Whether the job's handler, or else its source, is paused. Says so once a minute.
 pub(super) fn is_paused<Db: InboxDatabase>(job: &Job<Db>, refusal: &FailureText) -> bool {
     let is_paused = job.is_paused();
-    if is_paused && job.counters().refusals.report.take_turn() {
+    if is_paused && job.refusals().report.take_turn() {
         tracing::error!(
             source = job.route.source,
             consumer = job

@@ -8,6 +8,7 @@ use inbox_core::InboxDatabase;
 
 use crate::model::{Job, Retry, Status};
 use crate::process::worker::{Jobs, Worker, hand_back};
+use crate::wait::backoff::{PAUSED, PAUSED_IN_THE_DATABASE};
 
 enum Next {
     /// The delivery is acked when all its jobs have come here.
@@ -49,6 +50,10 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
     };
     if why == Retry::CutOff {
         return Next::HandBack(None);
+    }
+    // Its time in hand keeps a paused consumer from racing through its backlog. Then it makes room for a good one.
+    if why == Retry::Paused && job.receipt.stored.is_some() && job.receipt.at.elapsed() >= PAUSED {
+        return Next::HandBack(Some(PAUSED_IN_THE_DATABASE));
     }
     let delay = until.saturating_duration_since(Instant::now());
     if job.broker_can_delay(delay, why) && !job.has_unwritten_state() {

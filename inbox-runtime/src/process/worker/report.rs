@@ -33,10 +33,8 @@ pub(crate) fn record<Db: InboxDatabase>(
     if let Some(event) = event {
         job.counters().count(event);
     }
-    match outcome {
-        Ok(Finished::Processed) => end_pause(job),
-        Ok(Finished::Stored) => _ = job.route.unrouted.refusals.note_success(),
-        _ => {}
+    if let Ok(Finished::Processed | Finished::Stored) = outcome {
+        end_pause(job);
     }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),
@@ -56,8 +54,7 @@ pub(crate) fn record<Db: InboxDatabase>(
 
 /// A success shows that neither its source nor its handler refuses everything.
 fn end_pause<Db: InboxDatabase>(job: &Job<Db>) {
-    let was_paused =
-        job.route.unrouted.refusals.note_success() | job.counters().refusals.note_success();
+    let was_paused = job.route.unrouted.refusals.note_success() | job.refusals().note_success();
     if was_paused && let Ok(handler) = &job.handler {
         handler.recovery.note_recovered();
         tracing::info!(consumer = %handler.consumer, source = job.route.source, "a message succeeded; the pause is over");
