@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use super::order::Aggregate;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::{KEY_COLUMNS, storable};
+use crate::db::claim::{KEY_COLUMNS, is_blocking, storable};
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::Query;
 use crate::db::time::microseconds;
@@ -58,11 +58,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
         let ids = list(0..batch.len(), |n| format!("${}", n + 2));
         let by_keys = format!("consumer_name = $1 AND message_id IN ({ids})");
-        // Planned each time, because both tables grow from nothing.
+        // Planned each time, because the tables grow from nothing.
         let mut select = Query::<Db>::new(format!(
             "SELECT message_id, status, payload FROM {messages} WHERE {by_keys} \
+             UNION ALL SELECT message_id, 'dead', payload FROM {dead_letters} WHERE {by_keys} AND {is_blocking} \
              UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_keys}",
             messages = self.table,
+            dead_letters = Db::table_names(self.statements).dead_letters,
+is_blocking = is_blocking(),
             processed = Db::table_names(self.statements).processed,
         ))
         .uncached()
@@ -70,11 +73,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         for received in batch {
             select = select.id(received.message.key.message_id);
         }
-        let (mut claims, mut rows) = (HashMap::new(), HashMap::new());
+        let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
         for row in select.all(self.conn).await? {
             match row.optional_text(1)? {
                 None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
-                Some(status) => _ = rows.insert(row.text(0)?, (status, row.bytes(2)?)),
+                Some(status) => rows
+                    .entry(row.text(0)?)
+                    .or_default()
+                    .push((status, row.bytes(2)?)),
             }
         }
         let known = |received: &Received<'_>| {
@@ -83,9 +89,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 is_dead: false,
                 has_other_payload: PayloadHash::of(&envelope.payload).contradicts(hash.as_deref()),
             });
-            by_claim.or(rows.get(key.message_id).map(|(status, payload)| Known {
-                is_dead: matches!(status.as_str(), "dead" | "stopped"),
-                has_other_payload: *payload != envelope.payload,
+            by_claim.or(rows.get(key.message_id).map(|copies| Known {
+                is_dead: copies.iter().any(|(status, _)| status == "dead"),
+                has_other_payload: copies
+                    .iter()
+                    .all(|(_, payload)| *payload != envelope.payload),
             }))
         };
         Ok(batch.iter().map(known).collect())
