@@ -1,4 +1,4 @@
-//! What waits to be stored, in order of arrival.
+//! What waits to be stored for one consumer, in order of arrival.
 //!
 //! A message that the database did not take stays in its place, and holds up its own aggregate only.
 
@@ -91,30 +91,30 @@ impl<Db: InboxDatabase> Line<Db> {
         self.0.push(Arrival { job, place });
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns what is left of a batch.
     pub(super) fn put_back(&mut self, batch: Vec<Arrival<Db>>) {
         self.0.splice(..0, batch);
     }
 
-    /// The next messages of one consumer, with different ids. Empty if none is due.
+    /// The next messages, with different ids. Empty if none is due.
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
         self.0.retain(|arrival| !arrival.job.is_void());
         let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
-        let (mut first, mut bytes) = (None, 0);
+        let (mut most, mut bytes) = (None, 0);
         let joins = |Arrival { job, place }: &mut Arrival<Db>| {
-            let aggregate = job.ordering_key.map(|key| (place.handler.lane, key));
             let may_go =
-                job.take_turn() && aggregate.is_none_or(|aggregate| !held_up.contains(&aggregate));
-            let fits = may_go && {
-                let (lane, most) =
-                    *first.get_or_insert((place.handler.lane, job.group_limit.unwrap_or(MOST)));
-                let has_room = ids.len() < most && bytes + job.envelope.payload.len() <= MOST_BYTES;
-                lane == place.handler.lane && (has_room || ids.is_empty())
-            };
+                job.take_turn() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
+            let fits = may_go
+                && ids.len() < *most.get_or_insert(job.group_limit.unwrap_or(MOST))
+                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MOST_BYTES);
             if fits {
                 bytes += job.envelope.payload.len();
             } else {
-                held_up.extend(aggregate);
+                held_up.extend(job.ordering_key);
             }
             fits && ids.insert(place.id.clone())
         };

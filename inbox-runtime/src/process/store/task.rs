@@ -27,33 +27,38 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
 ) {
     let _when_it_panics = cx.stop.clone().drop_guard();
     let worker = &mut Worker::new(&cx, cx.concurrency.get());
-    let (mut line, mut jobs) = (Line::new(), Vec::new());
+    let mut lines: Vec<_> = cx.backlog.lanes.iter().map(|_| Line::new()).collect();
+    let mut arrived = None;
     while let Some(turn) = cx.unless_stopped(cx.turn_to_write()).await {
-        jobs.extend(std::iter::from_fn(|| arrivals.try_recv().ok()));
-        for job in jobs.drain(..) {
-            admit(worker, &mut line, job).await;
+        while let Some(job) = arrived.take().or_else(|| arrivals.try_recv().ok()) {
+            admit(worker, &mut lines, job).await;
         }
-        let mut batch = line.next_batch();
-        while !batch.is_empty() {
-            store(worker, &mut batch).await;
-            line.put_back(batch);
-            batch = if cx.stop.is_cancelled() {
-                Vec::new()
-            } else {
-                line.next_batch()
-            };
+        // Consumers take turns, so that one whose lock is held elsewhere does not starve the others.
+        let mut may_have_more = false;
+        for line in &mut lines {
+            let mut batch = line.next_batch();
+            if !batch.is_empty() {
+                store(worker, &mut batch).await;
+                line.put_back(batch);
+                may_have_more |= !line.is_empty();
+            }
         }
         drop(turn);
-        jobs.extend(
-            cx.unless_stopped(next(worker, &mut arrivals, line.next_try()))
+        if worker.session_time_left().is_zero() {
+            worker.rest().await;
+        }
+        if !may_have_more {
+            let next_try = lines.iter().filter_map(Line::next_try).min();
+            arrived = cx
+                .unless_stopped(next(worker, &mut arrivals, next_try))
                 .await
-                .flatten(),
-        );
+                .flatten();
+        }
     }
     arrivals.close();
-    line.into_jobs()
-        .chain(jobs)
-        .for_each(|job| cx.queue.push(job));
+    for job in lines.into_iter().flat_map(Line::into_jobs).chain(arrived) {
+        cx.queue.push(job);
+    }
     while let Some(job) = arrivals.recv().await {
         cx.queue.push(job);
     }
@@ -66,9 +71,6 @@ async fn next<Db: InboxDatabase>(
     arrivals: &mut UnboundedReceiver<Job<Db>>,
     next_try: Option<Instant>,
 ) -> Option<Job<Db>> {
-    if worker.session_time_left().is_zero() {
-        worker.rest().await;
-    }
     let until = next_try.unwrap_or(Instant::now() + RELEASE_AFTER);
     match tokio::time::timeout_at(until.into(), arrivals.recv()).await {
         Ok(job) => job,
@@ -81,9 +83,13 @@ async fn next<Db: InboxDatabase>(
 }
 
 /// Puts a job in line, or makes a dead letter of it.
-async fn admit<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, line: &mut Line<Db>, job: Job<Db>) {
+async fn admit<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    lines: &mut [Line<Db>],
+    job: Job<Db>,
+) {
     match Place::of(&job) {
-        Ok(place) => line.push(job, place),
+        Ok(place) => lines[place.handler.lane].push(job, place),
         Err(why) => {
             let jobs = refuse(worker, Taken::unowned(job), why).await;
             settle(worker, jobs).await;
