@@ -71,7 +71,7 @@ impl<'a> NextClaims<'a> {
 }
 
 /// Gives the session to the next group if its claims were sent, and else back to the worker.
-pub(super) fn pass_on<Db: InboxDatabase>(
+pub(super) fn hand_over<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     session: Session<Db>,
     answers: Option<Answers>,

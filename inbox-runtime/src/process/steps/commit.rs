@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use inbox_core::{CommitOutcome, InboxDatabase, Session};
 
-use super::ahead::{NextClaims, look_ahead, pass_on};
+use super::ahead::{NextClaims, hand_over, look_ahead};
 use super::fence::{Fence, done_rows};
 use crate::connection::timed_out;
 use crate::model::Finished;
@@ -44,7 +44,7 @@ pub(crate) async fn commit<Db: InboxDatabase>(
             } else {
                 worker.unacked.note_unflushed();
             }
-            pass_on(worker, session, next_answers);
+            hand_over(worker, session, next_answers);
             Ok(Finished::Processed)
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),

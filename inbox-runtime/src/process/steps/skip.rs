@@ -2,7 +2,7 @@
 
 use inbox_core::{ClaimKey, Existing, InboxDatabase, PayloadHash, Session};
 
-use super::ahead::{NextClaims, look_ahead, pass_on};
+use super::ahead::{NextClaims, hand_over, look_ahead};
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Finished, Retry};
 use crate::process::worker::{Abort, Group, Worker, infrastructure, report_collision, statement};
@@ -25,7 +25,7 @@ pub(crate) async fn skip<Db: InboxDatabase>(
         limited(limit, READING, session.skip(&keys, next.claims().as_ref())).await
     };
     let (existing, answers) = skipped.map_err(|error| infrastructure(READING, &error))?;
-    pass_on(worker, session, answers);
+    hand_over(worker, session, answers);
     // The original may not be durable yet. A job that is not fresh may go on to another session, so it cannot wait.
     worker.unacked.note_unflushed();
     if !group.is_fresh && !worker.flush().await {

@@ -28,7 +28,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     /// What this process is called in the rows that it leases.
     name: String,
     begin: Arc<str>,
-    /// Kept between rounds in stored mode, so that a busy pool cannot keep leases from being renewed.
+    /// Kept between rounds in stored mode, so that renewals seldom depend on a busy pool.
     session: Option<Session<Db>>,
     release_at: Option<Instant>,
     unwritten: Vec<(Lease, Write)>,
@@ -183,6 +183,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
             limited(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
         }
         if self.cx.backlog.has_stored() && self.release_at.is_none_or(|at| at > Instant::now()) {
+            // Or MySQL would close it for the idle limit of its last transaction.
+            limited(STATEMENT_LIMIT, "the clean-up", session.clean_up()).await?;
             self.session = Some(session);
         } else {
             let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;

@@ -62,6 +62,12 @@ impl<Db: InboxDatabase> Leases<Db> {
 
     pub(super) fn add(&self, lane: usize, row: Arc<Stored>) -> SettleToken {
         let state = &mut *self.lock();
+        if row.lost_leases > 0 {
+            state
+                .held
+                .values_mut()
+                .for_each(|earlier| earlier.is_lost |= earlier.row.lease.row == row.lease.row);
+        }
         state.last_token += 1;
         state.windows[lane].enter();
         let held = Held {

@@ -3,7 +3,7 @@
 //! A lease stands for the delivery. If the process dies, the lease runs out and the message comes again.
 //!
 //! ```text
-//! poller, listener, process/store.rs ── "due" ─► leaser ── deliver ─► queue
+//! poller, listener, process/store/ ──── "due" ─► leaser ── deliver ─► queue
 //!                                                  ▲                    │
 //!                                                  └──── leases ◄─ ack, or hand back
 //! ```
