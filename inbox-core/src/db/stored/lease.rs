@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::order::Aggregate;
 use super::rows::{AT_ONCE, StoredRows, has_id};
 use crate::db::dialect::{Dialect, list};
-use crate::db::driver::{Query, Row, changed};
+use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions;
 use crate::message::{Envelope, InvalidDocument};
 
@@ -244,11 +244,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Ends stored messages.
     pub async fn end(&mut self, leases: &[Lease], ending: Ending) -> sqlx::Result<bool> {
-        Ok(leases.is_empty()
-            || self
-                .update(&ending.changes::<Db>(), &are_held(leases))
-                .await?
-                == leases.len())
+        if leases.is_empty() {
+            return Ok(true);
+        }
+        let update = format!("UPDATE {} SET {}", self.table, ending.changes::<Db>());
+        let each = leases.iter().map(|lease| are_held(&[*lease]));
+        Ok(self.one_by_one(&update, each).await? == leases.len())
     }
 }
 
@@ -288,9 +289,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Deletes parked messages that are finished.
     pub async fn remove(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
-        let unlocked = self.unlocked(&are_held(leases)).await?;
-        let delete = format!("DELETE FROM {} WHERE {unlocked}", self.table);
-        changed::<Db>(self.conn, delete).await.map(drop)
+        let unlocked = self
+            .ids(&format!("{} {}", are_held(leases), Db::SKIP_LOCKED))
+            .await?;
+        let each = unlocked.into_iter().map(|id| has_id([id]));
+        self.one_by_one(&format!("DELETE FROM {}", self.table), each)
+            .await
+            .map(drop)
     }
 
     /// Releases leases of any consumer that have run out, a thousand at most, and returns how many. Their messages get

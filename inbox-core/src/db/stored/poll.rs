@@ -32,13 +32,16 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
     pub async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
         let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
+        // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
+        let in_a_day = Db::now_plus("86400000000");
         let of_each = list(consumers, |consumer| {
             let name = consumer.as_ref().map_or("", ConsumerName::as_str);
             let pending =
                 format!("FROM {table} WHERE status = 'pending' AND consumer_name = '{name}'");
             format!(
                 "(SELECT 1 {pending} AND {is_due} ORDER BY next_attempt_at LIMIT 1), \
-                 (SELECT {time} {pending} AND next_attempt_at > {now} ORDER BY next_attempt_at LIMIT 1)",
+                 (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
+                  ORDER BY next_attempt_at LIMIT 1)",
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
