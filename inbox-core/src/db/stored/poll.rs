@@ -26,8 +26,7 @@ pub struct Poll {
     pub next_due: Option<Duration>,
 }
 
-// These are texts without parameters: planned for the table as it is now, and safe behind a pooler. A consumer's name
-// needs no escapes.
+// These are texts without parameters: planned for the table as it is now, and safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
     pub async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
@@ -35,9 +34,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
         let in_a_day = Db::now_plus("86400000000");
         let of_each = list(consumers, |consumer| {
-            let name = consumer.as_ref().map_or("", ConsumerName::as_str);
+            let name = literal(consumer);
             let pending =
-                format!("FROM {table} WHERE status = 'pending' AND consumer_name = '{name}'");
+                format!("FROM {table} WHERE status = 'pending' AND consumer_name = {name}");
             format!(
                 "(SELECT 1 {pending} AND {is_due} ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
@@ -73,15 +72,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Moves to the present what was stored or leased more than `tolerance` in the future, by a clock that has been
     /// set back since: the message is due unless it names a time itself, the lease lasts for `lease` from now. Takes a
     /// thousand of each at most, and returns whether there may be more.
-    pub async fn redate(&mut self, tolerance: Duration, lease: Duration) -> sqlx::Result<bool> {
+    pub async fn redate(
+        &mut self,
+        consumers: &[Option<ConsumerName>],
+        tolerance: Duration,
+        lease: Duration,
+    ) -> sqlx::Result<bool> {
         let now = Db::CURRENT_TIME;
         let [future, until] =
             [tolerance, lease].map(|time| Db::now_plus(&time.as_micros().to_string()));
+        let names = list(consumers, literal);
         let mut has_more = false;
         for (is_misdated, changes) in [
             (
                 format!(
-                    "status = 'pending' AND next_attempt_at > {future} AND stored_at > {future}"
+                    "status = 'pending' AND consumer_name IN ({names}) AND next_attempt_at > {future} \
+                     AND stored_at > {future}"
                 ),
                 format!("stored_at = {now}, next_attempt_at = COALESCE(not_before, {now})"),
             ),
@@ -133,4 +139,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         }
         Ok(found == AT_ONCE)
     }
+}
+
+/// A consumer's name needs no escapes.
+fn literal(consumer: &Option<ConsumerName>) -> String {
+    format!("'{}'", consumer.as_ref().map_or("", ConsumerName::as_str))
 }

@@ -17,6 +17,8 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) struct Poller<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     handlers: Vec<Arc<Registered<Db>>>,
+    /// One for each lane.
+    consumers: Vec<Option<ConsumerName>>,
     /// Consumers that work again, and since when, until all their messages are woken.
     recovered: HashMap<ConsumerName, Instant>,
     /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
@@ -26,6 +28,12 @@ pub(crate) struct Poller<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Poller<Db> {
     pub(crate) fn new(cx: Arc<Context<Db>>, handlers: Vec<Arc<Registered<Db>>>) -> Self {
         Self {
+            consumers: cx
+                .backlog
+                .lanes
+                .iter()
+                .map(|lane| lane.consumer.clone())
+                .collect(),
             cx,
             handlers,
             recovered: HashMap::new(),
@@ -74,10 +82,9 @@ impl<Db: InboxDatabase> Poller<Db> {
     async fn poll(&mut self) -> sqlx::Result<Duration> {
         let cx = Arc::clone(&self.cx);
         let lanes = &cx.backlog.lanes;
-        let consumers: Vec<_> = lanes.iter().map(|lane| lane.consumer.clone()).collect();
         let mut conn = ClosedUnlessDone::new(cx.pool.acquire().await?);
         let mut rows = StoredRows::<Db>::new(&mut conn.conn, cx.layout.statements());
-        let found = rows.poll(&consumers).await?;
+        let found = rows.poll(&self.consumers).await?;
         cx.clock.note(found.now);
         for (lane, _) in lanes
             .iter()
@@ -122,7 +129,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         let has_jumped = self.redated != jumps;
         if has_jumped
             && !rows
-                .redate(Clock::TOLERANCE, self.cx.settings.lease)
+                .redate(&self.consumers, Clock::TOLERANCE, self.cx.settings.lease)
                 .await?
         {
             self.redated = jumps;
