@@ -104,15 +104,22 @@ pub(super) fn is_blocking() -> String {
 }
 
 /// The columns that tell what happened before to the message that `by_key` selects.
-pub(super) fn history_columns(tables: &TableNames, by_key: &str) -> String {
+///
+/// One that `is_leased` has a row. At SERIALIZABLE InnoDB would lock the gap before it for a look, and receipts would
+/// wait for the handler.
+pub(super) fn history_columns(tables: &TableNames, by_key: &str, is_leased: bool) -> String {
+    let messages = &tables.messages;
+    let has_row = if is_leased {
+        "1".to_owned()
+    } else {
+        format!("EXISTS (SELECT 1 FROM {messages} WHERE {by_key} AND {IS_OPEN})")
+    };
     format!(
         "(SELECT attempts FROM {attempts} WHERE {by_key}), \
          (SELECT starts FROM {attempts} WHERE {by_key}), \
-         EXISTS (SELECT 1 FROM {dead_letters} WHERE {by_key} AND {is_blocking}), \
-         EXISTS (SELECT 1 FROM {messages} WHERE {by_key} AND {IS_OPEN})",
+         EXISTS (SELECT 1 FROM {dead_letters} WHERE {by_key} AND {is_blocking}), {has_row}",
         attempts = tables.attempts,
         dead_letters = tables.dead_letters,
-        messages = tables.messages,
         is_blocking = is_blocking(),
     )
 }
@@ -151,6 +158,7 @@ pub struct Claim<'a> {
     pub(crate) message_type: Option<Cow<'a, str>>,
     pub(crate) correlation_id: Option<Cow<'a, str>>,
     pub(crate) payload_hash: PayloadHash,
+    pub(crate) is_leased: bool,
 }
 
 impl<'a> Claim<'a> {
@@ -165,7 +173,15 @@ impl<'a> Claim<'a> {
                 .as_deref()
                 .map(|id| storable(Cow::Borrowed(id))),
             payload_hash: PayloadHash::of(&envelope.payload),
+            is_leased: false,
         }
+    }
+
+    /// Says whether the message came from its consumer's own row in the database, which then need not be looked for.
+    #[must_use]
+    pub const fn leased(mut self, is_leased: bool) -> Self {
+        self.is_leased = is_leased;
+        self
     }
 
     /// The key.

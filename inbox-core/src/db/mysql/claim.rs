@@ -32,12 +32,12 @@ impl Claiming for MySql {
         // The claim timeout is for the claims alone.
         set_lock_wait(conn, &state.baseline.lock_wait).await?;
         // After all claims: an earlier snapshot would not show what one of them waited for.
-        let history = format!("SELECT {}", history_columns(&statements.tables, BY_KEY));
         let mut answers = Vec::with_capacity(claims.claims.len());
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
             answers.push(if is_won {
-                let row = claim.key.query::<Self>(history.clone()).one(conn).await?;
-                read_history(&row, xid.0.to_string())?
+                let history = history_columns(&statements.tables, BY_KEY, claim.is_leased);
+                let select = claim.key.query::<Self>(format!("SELECT {history}"));
+                read_history(&select.one(conn).await?, xid.0.to_string())?
             } else {
                 Claimed::Duplicate
             });

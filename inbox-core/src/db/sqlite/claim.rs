@@ -85,7 +85,7 @@ fn insert<'a>(tables: &TableNames, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite>
          ON CONFLICT ({KEY_COLUMNS}) DO NOTHING \
          RETURNING {history}, {MARK}, message_id, (SELECT schema_version FROM pragma_schema_version)",
         values = vec!["(?,?,?,?,?)"; claims.len()].join(","),
-        history = history_columns(tables, &by_key),
+        history = history_columns(tables, &by_key, false),
     ));
     claims.iter().fold(insert, |insert, claim| {
         insert

@@ -189,6 +189,7 @@ impl<Db: InboxDatabase> Group<Db> {
             let member = &self.members[position];
             cx.hook.reach(Step::BeforeClaim, member.id.as_str());
             Claim::new(member.key(&self.handler), &member.job.envelope)
+                .leased(member.job.receipt.stored_for().is_some())
         };
         self.claim_order().into_iter().map(claim).collect()
     }
