@@ -27,6 +27,8 @@ pub struct Orders {
     pub kafka: Option<String>,
     /// Consume as "notifications", which books on acc-2, instead of "billing".
     pub notifications: bool,
+    /// Store first, and process in the order of each account, with three attempts and leases of a second.
+    pub stored: bool,
     /// Die by SIGKILL at this step, by its number.
     pub die_at: Option<usize>,
     /// Wait at this step for [`Consumer::go`], by its number.
@@ -43,6 +45,12 @@ pub struct Orders {
     pub first_fails: Option<PathBuf>,
 }
 
+/// Every step: those of any message, then those that only a stored one has.
+pub fn steps() -> impl Iterator<Item = Step> {
+    let stored = [Step::BeforeStore, Step::AfterStore, Step::AfterLease];
+    Step::ALL.into_iter().chain(stored)
+}
+
 /// The number of a step, from 1.
 ///
 /// # Panics
@@ -50,7 +58,7 @@ pub struct Orders {
 /// Never: every step has one.
 #[must_use]
 pub fn number(step: Step) -> usize {
-    let index = Step::ALL.iter().position(|other| *other == step);
+    let index = steps().position(|other| other == step);
     index.expect("a step without a number") + 1
 }
 

@@ -56,6 +56,17 @@ on_each_database! {
         Ok(())
     }
 
+    /// The same from the database.
+    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 3)]
+    async fn charge_later(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        orders: State<Arc<Orders>>,
+    ) -> Result<(), HandlerError> {
+        charge(order, tx, id, orders).await
+    }
+
     /// The other consumer of the same messages.
     #[inbox_handler(consumer = "notifications")]
     async fn notify(
@@ -99,6 +110,8 @@ on_each_database! {
             .on_step(hook);
         let inbox = if orders.notifications {
             inbox.serve(notify::handler())
+        } else if orders.stored {
+            inbox.serve(charge_later::handler()).lease(Duration::from_secs(1)).poll_interval(Duration::from_millis(50))
         } else {
             inbox.serve(charge::handler())
         };
@@ -171,15 +184,15 @@ async fn main() -> Result<(), Failure> {
     let orders: Arc<Orders> = Arc::new(serde_json::from_str(&orders)?);
     if orders.database.starts_with("postgres") {
         let pool = PgPoolOptions::new()
-            .max_connections(6)
+            .max_connections(7)
             .connect(&orders.database)
             .await?;
         postgres::run(pool, orders).await
     } else if orders.database.starts_with("mysql") {
-        let pool = mysql_pool(orders.database.parse()?, 6).await;
+        let pool = mysql_pool(orders.database.parse()?, 7).await;
         mysql::run(pool, orders).await
     } else {
-        let pool = sqlite_pool(orders.database.as_ref(), 3).await;
+        let pool = sqlite_pool(orders.database.as_ref(), 4).await;
         sqlite::run(pool, orders).await
     }
 }

@@ -1,0 +1,128 @@
+//! What fails waits in the database, in nobody's way (cases C29, C30, C42 and W36).
+
+use inbox_guarantees::{TestDatabase as _, eventually, on_each_database, on_each_server};
+use inbox_runtime::{Envelope, HandlerError, RetryPolicy, Verdict};
+
+use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
+
+on_each_database! {
+    /// C29, W36
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_later_try_holds_neither_a_delivery_nor_a_lease() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.fail(|run| (run.id == "updated").then(|| HandlerError::retry_after(HOUR, "not created yet")));
+        let running = start(scene.inbox(STORED).concurrency(1)).await;
+        scene.deliver(&["updated"]).await;
+        let waits = format!("status = 'pending' AND claimed_at IS NULL AND next_attempt_at > {}", Db::in_seconds(3500));
+        scene.until_rows(1, &waits).await;
+        // Neither a copy nor another's success shortens the wait.
+        scene.deliver(&["updated", "created"]).await;
+        scene.expect(&["created"]).await;
+        several_polls().await;
+        assert_eq!(scene.clerk.attempts("updated"), [1]);
+
+        scene.clerk.repair();
+        scene.run("UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'").await;
+        scene.expect(&["created", "updated"]).await;
+        assert_eq!(scene.sandbox.attempts("updated").await, 0, "success forgets the failures");
+        assert!(scene.broker.settled().iter().all(|settled| settled.verdict == Verdict::Ack));
+        running.stop().await;
+    }
+
+    /// C30
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_failing_message_backs_off_until_it_is_a_dead_letter() {
+        let scene = Scene::<Db>::new().await;
+        let (good, first) = (ids(20, 1), SECOND / 10);
+        scene.clerk.fail(|run| (run.id == "bad").then(|| "never".into()));
+        let inbox = scene.inbox(STORED.max_attempts(5)).messages_per_transaction(1);
+        let running = start(inbox.retry(RetryPolicy::default().first_delay(first))).await;
+        scene.publish(&["bad"]);
+        scene.publish(&good);
+        scene.until_rows(1, "status = 'dead'").await;
+        scene.expect(&good).await;
+        assert_eq!(scene.clerk.attempts("bad"), [1, 2, 3, 4, 5]);
+        for (two, times) in scene.clerk.runs_of("bad").windows(2).zip([1, 2, 4, 8]) {
+            let gap = two[1].at - two[0].at;
+            assert!(gap >= first * times - SECOND / 1000, "{gap:?} after attempt {}", two[0].attempt);
+        }
+        assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"]);
+        assert_eq!(scene.sandbox.claims("bad").await, 0);
+        running.stop().await;
+    }
+
+    /// C42
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_corrupt_row_is_dead_with_a_reason_and_stops_not_even_its_aggregate() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(17, 3);
+        scene.store(ORDERED, &ids).await;
+        scene.run("UPDATE inbox_messages SET headers = '{' WHERE message_id = 'c0-1'").await;
+        let running = start(scene.worker(ORDERED)).await;
+        scene.expect_in_order(&ids[1..]).await;
+        assert_eq!(scene.rows("status = 'dead'").await, 1);
+        let texts = scene.sandbox.dead_letter_texts().await;
+        assert!(matches!(&texts[..], [text] if text.contains("headers")), "{texts:?}");
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_that_refuses_everything_pauses_and_the_database_keeps_the_rest() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.fail(|_| Some(HandlerError::reject("a mistake in the deploy")));
+        let (running, monitor) = watch(scene.inbox(STORED).concurrency(1).pause_after(3)).await;
+        scene.deliver(&ids(20, 1)).await;
+        eventually("it pauses", || async { monitor.health().paused_consumers == ["billing"] }).await;
+        // A receipt is no success of the handler.
+        scene.deliver(&["a-1"]).await;
+        several_polls().await;
+        scene.clerk.repair();
+        scene.until_rows(0, "status NOT IN ('done', 'dead')").await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"; 3]);
+        assert_eq!(scene.sandbox.ledger_total().await, 18);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_key_that_no_message_has_pauses_and_the_broker_keeps_the_rest() {
+        let scene = Scene::<Db>::new().await;
+        for id in ids(20, 1) {
+            scene.broker.publish("orders", Envelope::new(r#"{"renamed":"a"}"#).id(id));
+        }
+        let (running, monitor) = watch(scene.inbox(ORDERED).concurrency(1).pause_after(3)).await;
+        eventually("it pauses", || async { monitor.health().paused_consumers == ["billing"] }).await;
+        several_polls().await;
+        running.stop().await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 3]);
+        let queue = scene.broker.queue_state("orders");
+        assert_eq!(queue.ready + queue.delayed, 17);
+    }
+}
+
+mod locked {
+    use super::*;
+
+    on_each_server! {
+        /// C42
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_row_that_another_session_holds_stops_no_other_aggregate() {
+            let scene = Scene::<Db>::new().await;
+            let ids = ids(25, 2);
+            let locked = ["pending", "stale"].map(String::from);
+            scene.store(ORDERED, &[&locked[..], &ids].concat()).await;
+            scene.lease_to_a_stranger("stale", -1).await;
+            let mut holder = scene.sandbox.pool.begin().await.unwrap();
+            for id in locked {
+                let row = scene.number(&format!("SELECT id FROM inbox_messages WHERE message_id = '{id}'")).await;
+                let lock = sqlx::AssertSqlSafe(format!("SELECT 1 FROM inbox_messages WHERE id = {row} FOR UPDATE"));
+                sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
+            }
+            let running = start(scene.worker(ORDERED).lease(2 * SECOND)).await;
+            scene.expect_in_order(&ids).await;
+            holder.rollback().await.unwrap();
+            scene.until_rows(52, "status = 'done'").await;
+            assert_eq!(scene.sandbox.ledger_total().await, 52);
+            running.stop().await;
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Batch handlers and shared transactions work as they do inline.
+
+use std::sync::{Arc, Mutex};
+
+use inbox_guarantees::on_each_database;
+use inbox_runtime::testing::Step;
+use inbox_runtime::{BatchLimits, HandlerSpec};
+
+use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
+
+const IN_BATCHES: HandlerSpec = STORED.batch(BatchLimits::new(10).linger(SECOND));
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_batch_is_filled_and_only_its_culprit_is_blamed() {
+        let scene = Scene::<Db>::new().await;
+        let mut ids = ids(30, 1);
+        scene.store(IN_BATCHES, &ids).await;
+        scene.clerk.reject("c13-1");
+        let running = start(scene.worker(IN_BATCHES)).await;
+        ids.remove(13);
+        scene.expect(&ids).await;
+        scene.until_rows(1, "status = 'dead'").await;
+        assert_eq!(scene.rows("status = 'done'").await, 29);
+        assert_eq!(scene.clerk.runs().iter().map(|run| run.batch).max(), Some(10));
+        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_share_transactions_and_only_those_that_booked_are_done() {
+        let scene = Scene::<Db>::new().await;
+        let mut ids = ids(20, 6);
+        scene.store(STORED, &ids).await;
+        // Several, because those after the first are rolled back to a savepoint.
+        scene.clerk.fail(|run| run.id.starts_with("c13-").then(|| "never".into()));
+        let steps = Arc::new(Mutex::new(Vec::new()));
+        let noted = Arc::clone(&steps);
+        let inbox = scene.worker(STORED.max_attempts(2)).concurrency(1).messages_per_transaction(8).share_at_once();
+        let running = start(inbox.on_step(move |step, _| noted.lock().unwrap().push(step))).await;
+        ids.retain(|id| !id.starts_with("c13-"));
+        scene.expect(&ids).await;
+        scene.until_rows(6, "status = 'dead'").await;
+        assert_eq!(scene.rows("status = 'done'").await, 114);
+        running.stop().await;
+        assert!(steps.lock().unwrap().windows(2).any(|two| two == [Step::AfterCommit; 2]), "none was shared");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_batch_goes_on_without_the_message_whose_lease_was_stolen() {
+        let scene = Scene::<Db>::new().await;
+        let mut ids = ids(10, 1);
+        scene.store(IN_BATCHES, &ids).await;
+        let gate = Gate::default();
+        let running = start(scene.worker(IN_BATCHES).concurrency(1).on_step(gate.at(Step::BeforeClaim))).await;
+        gate.until_reached().await;
+        scene.lease_to_a_stranger(&ids.remove(4), 3600).await;
+        drop(gate);
+        scene.expect(&ids).await;
+        running.stop().await;
+        assert_eq!(scene.sandbox.ledger_total().await, 9);
+        assert!(scene.clerk.runs().iter().all(|run| run.attempt == 1));
+    }
+}

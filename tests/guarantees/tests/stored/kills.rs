@@ -1,0 +1,69 @@
+//! A process that is killed at any step leaves each effect once and in order.
+
+use inbox_guarantees::child::{Consumer, Orders, number, steps};
+use inbox_guarantees::rabbitmq::TestQueue;
+use inbox_guarantees::{TestDatabase, environment, on_each_database, order};
+use inbox_runtime::brokers::QueueKind;
+
+use crate::scene::{Scene, several_polls};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
+
+fn orders<Db: TestDatabase>(scene: &Scene<Db>, queue: &TestQueue) -> Orders {
+    Orders {
+        database: scene.sandbox.url.clone(),
+        amqp: environment("AMQP_URL"),
+        queue: queue.name.clone(),
+        stored: true,
+        under_load: true,
+        ..Orders::default()
+    }
+}
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn another_process_goes_on_where_one_was_killed() {
+        let scene = Scene::<Db>::new().await;
+        let queue = TestQueue::new(QueueKind::Classic).await;
+        let mut ids = Vec::new();
+        for step in steps() {
+            for id in [1, 2, 3].map(|n| format!("{step:?}-{n}")) {
+                queue.publish(order(&id)).await;
+                ids.push(id);
+            }
+            let dying = Orders { die_at: Some(number(step)), ..orders(&scene, &queue) };
+            Consumer::start(PROGRAM, &dying).until_dead().await;
+            queue.until_consumed_by(0).await;
+
+            let heir = Consumer::start(PROGRAM, &orders(&scene, &queue));
+            scene.until_rows(3, &format!("message_id LIKE '{step:?}%' AND status = 'done'")).await;
+            queue.until_consumed_by(1).await;
+            several_polls().await;
+            heir.stop().await;
+            assert_eq!(scene.booked("acc-1").await, ids);
+        }
+        assert_eq!(queue.left().await, 0);
+        scene.sandbox.assert_stored_exactly(ids).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_that_kills_every_process_ends_as_a_dead_head() {
+        let scene = Scene::<Db>::new().await;
+        let queue = TestQueue::new(QueueKind::Classic).await;
+        for id in ["a-1", "a-2", "a-3"] {
+            queue.publish(order(id)).await;
+        }
+        let orders = Orders { killer: Some("a-2".to_owned()), ..orders(&scene, &queue) };
+        for deaths in 0.. {
+            // As inline, its first start is not written down.
+            assert!(deaths <= 4, "max_attempts is 3");
+            queue.until_consumed_by(0).await;
+            tokio::select! {
+                () = Consumer::start(PROGRAM, &orders).until_dead() => {}
+                () = scene.until_rows(1, "status = 'stopped'") => break,
+            }
+        }
+        assert_eq!(scene.booked("acc-1").await, ["a-1"]);
+        assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"]);
+    }
+}

@@ -1,0 +1,169 @@
+//! A lease lasts as long as its handler runs, and a worker that has lost it changes nothing.
+
+use std::time::Duration;
+
+use inbox_guarantees::{Running, TestDatabase, on_each_database, on_each_server};
+use inbox_runtime::testing::Step;
+use inbox_runtime::{Capabilities, HandlerError, Isolation};
+use sqlx::{Database as _, Postgres};
+use tokio::time::sleep;
+
+use crate::scene::{Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start};
+
+const LEASE: Duration = Duration::from_secs(2);
+
+/// Time for a lease to run out, and for the reaper to find it.
+async fn outlast_the_lease() {
+    sleep(2 * LEASE).await;
+}
+
+async fn assert_left_to_the_stranger<Db: TestDatabase>(scene: &Scene<Db>, id: &str) {
+    assert_eq!(scene.sandbox.ledger_total().await, 0, "{id}");
+    assert_eq!(scene.sandbox.claims_total().await, 0, "{id}");
+    assert_eq!(scene.sandbox.attempts(id).await, 0, "{id}");
+    assert_eq!(scene.sandbox.dead_letters().await, [""; 0], "{id}");
+    let untouched = format!(
+        "message_id = '{id}' AND status = 'processing' AND claim_token = 'strange' AND next_attempt_at > {}",
+        Db::in_seconds(3000)
+    );
+    assert_eq!(scene.rows(&untouched).await, 1, "{id}");
+}
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_outlives_its_lease_and_the_brokers_window_also_during_a_shutdown() {
+        let scene = Scene::<Db>::new().await;
+        let hold = scene.clerk.hold(|_| true);
+        let impatient = scene.broker.queue("orders").behave_as(Capabilities::new().settle_window(HOUR / 30));
+        let running = start(scene.worker(STORED).source("orders", impatient).lease(LEASE).grace(HOUR)).await;
+        let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
+        scene.deliver(&["a-1"]).await;
+        hold.until_it_has(1).await;
+        let rival = Running::start(rival);
+        let leased = "claimed_at IS NOT NULL AND claimed_by IS NOT NULL AND claim_token IS NOT NULL AND lost_leases = 0";
+        outlast_the_lease().await;
+        assert_eq!(scene.rows(leased).await, 1);
+        let stopping = tokio::spawn(running.stop());
+        outlast_the_lease().await;
+        assert_eq!(scene.rows(leased).await, 1, "during the shutdown");
+        drop(hold);
+        stopping.await.unwrap();
+        scene.expect(&["a-1"]).await;
+        assert_eq!(scene.clerk.attempts("a-1"), [1]);
+        rival.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_shutdown_gives_back_what_it_cuts_off_and_counts_nothing() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(6, 2);
+        scene.store(ORDERED, &ids).await;
+        let hold = scene.clerk.hold(|_| true);
+        let running = start(scene.worker(ORDERED).grace(Duration::ZERO)).await;
+        hold.until_it_has(1).await;
+        running.stop().await;
+        assert_eq!(scene.rows("claimed_at IS NOT NULL").await, 0);
+        drop(hold);
+        let running = start(scene.worker(ORDERED)).await;
+        scene.expect_in_order(&ids).await;
+        assert!(scene.clerk.runs().iter().all(|run| run.attempt == 1));
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lease_that_is_stolen_before_the_claim_leaves_no_effect() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(ORDERED, &["a-1", "a-2"]).await;
+        let gate = Gate::default();
+        let running = start(scene.worker(ORDERED).on_step(gate.at(Step::BeforeClaim))).await;
+        gate.until_reached().await;
+        scene.lease_to_a_stranger("a-1", 3600).await;
+        drop(gate);
+        several_polls().await;
+        running.stop().await;
+        assert_left_to_the_stranger(&scene, "a-1").await;
+    }
+}
+
+/// On SQLite nobody else writes while a handler runs.
+mod beside_a_handler {
+    use super::*;
+
+    on_each_server! {
+        #[tokio::test(flavor = "multi_thread")]
+        async fn whoever_lost_the_lease_leaves_no_effect_no_count_and_no_dead_letter() {
+            let scene = Scene::<Db>::new().await;
+            scene.clerk.fail(|run| match run.id.as_str() {
+                "fails" => Some("not yet".into()),
+                "rejects" => Some(HandlerError::reject("not for us")),
+                _ => None,
+            });
+            let ids = ["books", "fails", "rejects"];
+            for id in ids {
+                let hold = scene.clerk.hold(|_| true);
+                let running = start(scene.inbox(ORDERED)).await;
+                scene.deliver(&[id]).await;
+                hold.until_it_has(1).await;
+                scene.lease_to_a_stranger(id, 3600).await;
+                drop(hold);
+                several_polls().await;
+                running.stop().await;
+                assert_left_to_the_stranger(&scene, id).await;
+            }
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_lease_that_ran_out_under_a_handler_ends_in_one_effect() {
+            let scene = Scene::<Db>::new().await;
+            let hold = scene.clerk.hold(|_| true);
+            let loser = start(scene.inbox(ORDERED)).await;
+            scene.deliver(&["a-1", "a-2"]).await;
+            hold.until_it_has(1).await;
+            scene.lease_to_a_stranger("a-1", -1).await;
+            let winner = start(scene.worker(ORDERED).lease(SECOND)).await;
+            scene.until_rows(1, "status = 'processing' AND lost_leases > 0").await;
+            drop(hold);
+            scene.expect_in_order(&["a-1", "a-2"]).await;
+            assert!(scene.clerk.runs_of("a-1").len() > 1, "the effect is the loser's");
+            tokio::join!(loser.stop(), winner.stop());
+        }
+
+        /// A renewal changes the row behind the back of the handler's snapshot.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn neither_renewals_nor_receipts_conflict_with_handlers_at_a_stricter_isolation() {
+            let at = async |isolation| {
+                let scene = Scene::<Db>::new().await;
+                let ids = ids(3, 1);
+                let hold = scene.clerk.hold(|_| true);
+                let running = start(scene.inbox(ORDERED.isolation(isolation)).lease(LEASE)).await;
+                scene.deliver(&ids).await;
+                hold.until_it_has(3).await;
+                scene.deliver(&["c0-2"]).await;
+                outlast_the_lease().await;
+                drop(hold);
+                scene.expect_in_order(&["c0-1", "c0-2", "c1-1", "c2-1"]).await;
+                // There handlers that overlap conflict in `inbox_attempts`, in either mode, and only one gets through.
+                let is_one_at_a_time = Db::NAME == Postgres::NAME && isolation == Isolation::Serializable;
+                let ran_once = ids.iter().filter(|id| scene.clerk.attempts(id) == [1]).count();
+                assert!(ran_once >= if is_one_at_a_time { 1 } else { 3 }, "{ran_once} ran once at {isolation:?}");
+                running.stop().await;
+            };
+            tokio::join!(at(Isolation::RepeatableRead), at(Isolation::Serializable));
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn slow_work_spreads_over_all_workers_of_two_processes() {
+            let scene = Scene::<Db>::new().await;
+            let ids = ids(4, 1);
+            scene.store(ORDERED, &ids).await;
+            let hold = scene.clerk.hold(|_| true);
+            let one = start(scene.worker(ORDERED).concurrency(2)).await;
+            hold.until_it_has(2).await;
+            let other = start(scene.worker(ORDERED).concurrency(2)).await;
+            hold.until_it_has(4).await;
+            drop(hold);
+            scene.expect(&ids).await;
+            tokio::join!(one.stop(), other.stop());
+        }
+    }
+}

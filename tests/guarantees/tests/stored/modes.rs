@@ -1,0 +1,153 @@
+//! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
+
+use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
+use inbox_runtime::{Capabilities, HandlerError, HandlerSpec, Mode};
+use sqlx::Sqlite;
+
+use crate::scene::{
+    AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
+};
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_has_booked() {
+        let scene = Scene::<Db>::new().await;
+        let hold = scene.clerk.hold(|run| run.consumer == "audit");
+        let (running, monitor) = watch(scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT))).await;
+        scene.publish(&["a-1"]);
+        hold.until_it_has(1).await;
+        several_polls().await;
+        assert_eq!(scene.broker.settled(), []);
+        drop(hold);
+        all_acked(&scene.broker).await;
+        scene.expect(&["a-1"]).await;
+        running.stop().await;
+        assert_eq!(scene.booked("audit").await, ["a-1"]);
+        assert_eq!(scene.broker.settled().len(), 1);
+        assert_eq!((monitor.total().stored, monitor.total().processed), (1, 2));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_was_processed_in_either_mode_is_a_duplicate_in_both() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(1, 4);
+        for (known, spec) in [INLINE, ORDERED, ORDERED, INLINE].into_iter().enumerate() {
+            let (running, monitor) = watch(scene.inbox(spec)).await;
+            scene.deliver(&ids[..=known]).await;
+            scene.expect(&ids[..=known]).await;
+            running.stop().await;
+            assert_eq!(monitor.total().duplicates, known as u64);
+        }
+        assert_eq!(scene.rows("TRUE").await, 2, "a duplicate was stored");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn old_and_new_instances_side_by_side_book_each_message_once() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(12, 5);
+        scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
+        // The old one parks what fails.
+        let without_delays = scene.broker.queue("old").behave_as(Capabilities::new());
+        let old = scene.worker(INLINE).source("orders", without_delays).longest_delay_in_memory(SECOND / 1000);
+        let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
+        for some in ids.chunks(4) {
+            for id in some {
+                scene.broker.publish("old", message(id));
+            }
+            scene.deliver(some).await;
+        }
+        scene.until_rows(0, "status <> 'done'").await;
+        tokio::join!(old.stop(), new.stop());
+        scene.expect(&ids).await;
+        assert_eq!(scene.sandbox.dead_letters().await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_that_is_inline_again_works_off_what_was_stored() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(2, 4);
+        scene.store(ORDERED, &ids).await;
+        // A copy does not jump the queue.
+        scene.publish(&["c0-4"]);
+        let running = start(scene.inbox(INLINE)).await;
+        scene.expect_in_order(&ids).await;
+        all_acked(&scene.broker).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_that_is_stored_now_works_off_what_was_parked() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
+        let without_delays = scene.broker.queue("orders").behave_as(Capabilities::new());
+        let old = start(scene.worker(INLINE).source("orders", without_delays)).await;
+        scene.deliver(&["a-1"]).await;
+        old.stop().await;
+        scene.clerk.repair();
+        let new = start(scene.inbox(ORDERED)).await;
+        scene.deliver(&["a-1"]).await;
+        scene.run("UPDATE inbox_messages SET next_attempt_at = stored_at").await;
+        scene.expect(&["a-1"]).await;
+        assert_eq!(scene.clerk.attempts("a-1"), [1, 2]);
+        new.stop().await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    on_each_server! {
+        #[tokio::test(flavor = "multi_thread")]
+        async fn stored_consumers_delay_neither_an_inline_one_nor_the_broker() {
+            let scene = Scene::<Db>::new().await;
+            let ids = ids(40, 1);
+            let hold = scene.clerk.hold(|run| run.consumer != "audit");
+            let shipping = scene.clerk.handler::<Db>(HandlerSpec::new("shipping", "ship").mode(Mode::Stored));
+            let inbox = scene.inbox(STORED).register(shipping).register(scene.clerk.handler::<Db>(AUDIT));
+            let (running, monitor) = watch(inbox.concurrency(4).prefetch(8)).await;
+            scene.deliver(&ids[..10]).await;
+            hold.until_it_has(3).await;
+            scene.deliver(&ids[10..]).await;
+            assert_eq!(scene.booked("audit").await.len(), ids.len());
+            assert_eq!(monitor.total().failures, 0, "it took a time-out to free a worker");
+            drop(hold);
+            scene.expect(&ids).await;
+            running.stop().await;
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_copy_of_a_message_in_work_is_acked_without_waiting_for_it() {
+            let scene = Scene::<Db>::new().await;
+            let hold = scene.clerk.hold(|_| true);
+            let running = start(scene.inbox(ORDERED).concurrency(1)).await;
+            scene.publish(&["a-1"]);
+            hold.until_it_has(1).await;
+            scene.deliver(&["a-1", "a-2"]).await;
+            drop(hold);
+            scene.expect_in_order(&["a-1", "a-2"]).await;
+            running.stop().await;
+        }
+    }
+
+    /// A handler holds the only write lock.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn on_sqlite_a_receipt_gets_its_turn_between_two_handlers() {
+        let scene = Scene::<Sqlite>::new().await;
+        scene.store(STORED, &["a-1", "b-1", "c-1"]).await;
+        let first = scene.clerk.hold(|run| run.id == "a-1");
+        let others = scene.clerk.hold(|run| run.id != "a-1");
+        let running = start(scene.inbox(STORED)).await;
+        first.until_it_has(1).await;
+        scene.publish(&["d-1"]);
+        eventually("it is delivered", || async {
+            scene.broker.queue_state("orders").outstanding == 1
+        })
+        .await;
+        several_polls().await;
+        drop(first);
+        all_acked(&scene.broker).await;
+        drop(others);
+        scene.expect(&["a-1", "b-1", "c-1", "d-1"]).await;
+        running.stop().await;
+    }
+}

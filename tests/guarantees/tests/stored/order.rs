@@ -1,0 +1,171 @@
+//! The messages of an aggregate run in the order of their receipt, while others go on (case C39, corner K25).
+
+use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
+use inbox_runtime::testing::Step;
+use inbox_runtime::{BatchLimits, Envelope, HandlerError, Mode, OnDeadLetter, OrderBy};
+
+use crate::scene::{
+    AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
+};
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn order_holds_through_random_failures_in_three_processes() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(8, 20);
+        scene.clerk.fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
+        let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
+        let sharing = start(scene.worker(ORDERED).share_at_once()).await;
+        for some in ids.chunks(40) {
+            let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
+            for few in some.chunks(3) {
+                scene.deliver(few).await;
+            }
+            passing.stop().await;
+        }
+        scene.expect_in_order(&ids).await;
+        tokio::join!(alone.stop(), sharing.stop());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_head_stops_its_aggregate_for_its_consumer_alone() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.fail(|run| match (run.consumer, run.id.as_str()) {
+            ("billing", "a-2") => Some(HandlerError::reject("not for us")),
+            ("billing", "b-1") => Some("never".into()),
+            _ => None,
+        });
+        let audit = scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored).order_by(OrderBy::Payload("/customer")));
+        let running = start(scene.inbox(ORDERED.max_attempts(2)).register(audit)).await;
+        scene.deliver(&["a-1", "a-2", "a-3", "b-1", "c-1"]).await;
+        scene.until_rows(2, "status = 'stopped'").await;
+        scene.deliver(&["a-2", "a-4", "b-2", "c-2"]).await;
+        scene.until_rows(8, "consumer_name = 'audit' AND status = 'done'").await;
+        running.stop().await;
+
+        scene.clerk.repair();
+        let restarted = start(scene.worker(ORDERED)).await;
+        several_polls().await;
+        scene.expect_in_order(&["a-1", "c-1", "c-2"]).await;
+        assert_eq!(scene.sandbox.dead_letters().await.len(), 2);
+        restarted.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_head_lets_its_aggregate_go_on_if_the_handler_says_so() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.reject("a-2");
+        let running = start(scene.inbox(ORDERED.on_dead_letter(OnDeadLetter::Continue))).await;
+        scene.publish(&["a-1", "a-2", "a-3", "a-4"]);
+        scene.expect_in_order(&["a-1", "a-3", "a-4"]).await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn keys_of_any_length_and_content_are_compared_as_bytes() {
+        let scene = Scene::<Db>::new().await;
+        let long: String = std::iter::repeat_with(fastrand::alphanumeric).take(10_000).collect();
+        let (long, longer) = (format!("{long}é"), format!("{long}éé"));
+        let alike = [("k", "K"), ("p", "p "), ("e", "é"), ("z\0a", "z\0b"), ("'\\\"{,}", "NULL"), (&long, &longer)];
+        scene.clerk.fail(|run| run.id.starts_with("head").then(|| HandlerError::reject("not for us")));
+        let running = start(scene.inbox(STORED.order_by(OrderBy::Key))).await;
+        for (n, (key, other)) in alike.into_iter().enumerate() {
+            for (name, key) in [("head", key), ("behind", key), ("c0", other)] {
+                scene.deliver_one(message(&format!("{name}-{}", n + 1)).key(key)).await;
+            }
+        }
+        scene.until_rows(0, "status IN ('pending', 'processing')").await;
+        scene.expect(&ids(1, alike.len())).await;
+        assert_eq!(scene.rows("status = 'waiting'").await, 6);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_missing_key_is_a_dead_letter_that_names_the_pointer() {
+        let scene = Scene::<Db>::new().await;
+        let running = start(scene.inbox(ORDERED).register(scene.clerk.handler::<Db>(AUDIT))).await;
+        for payload in ["{}", r#"{"customer":null}"#, r#"{"customer":[]}"#, "no JSON", "{}"] {
+            scene.deliver_one(Envelope::new(payload).id(payload)).await;
+        }
+        scene.deliver(&["a-1"]).await;
+        scene.expect(&["a-1"]).await;
+        // K13: what was processed does not die afterwards.
+        scene.deliver_one(Envelope::new("{}").id("a-1")).await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 4]);
+        for text in scene.sandbox.dead_letter_texts().await {
+            assert!(text.contains("/customer"), "{text}");
+        }
+        assert_eq!(scene.booked("audit").await.len(), 5);
+        running.stop().await;
+    }
+}
+
+/// On SQLite there is one writer at a time.
+mod races {
+    use super::*;
+
+    on_each_server! {
+        /// C39
+        #[tokio::test(flavor = "multi_thread")]
+        async fn an_aggregate_waits_for_its_slow_and_failing_head_and_another_does_not() {
+            for spec in [ORDERED, ORDERED.batch(BatchLimits::new(10))] {
+                let scene = Scene::<Db>::new().await;
+                let hold = scene.clerk.hold(|run| run.id == "e-1");
+                scene.clerk.fail(|run| {
+                    (run.id == "e-1" && run.attempt == 1).then(|| HandlerError::retry_after(SECOND / 2, "not yet"))
+                });
+                let running = start(scene.inbox(spec).concurrency(2)).await;
+                scene.deliver(&["e-1", "e-2", "e-3"]).await;
+                hold.until_it_has(1).await;
+                scene.deliver(&["f-1"]).await;
+                scene.expect(&["f-1"]).await;
+                drop(hold);
+                scene.expect_in_order(&["f-1", "e-1", "e-2", "e-3"]).await;
+                let mut began = Vec::from_iter(scene.clerk.runs().into_iter().map(|run| run.id));
+                began.dedup();
+                assert_eq!(began, ["e-1", "f-1", "e-1", "e-2", "e-3"]);
+                running.stop().await;
+            }
+        }
+
+        /// The receipt saw a head, and the end of that head sees no successor yet.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_message_that_is_stored_just_as_its_predecessor_ends_gets_its_turn() {
+            let scene = Scene::<Db>::new().await;
+            scene.store(ORDERED, &["a-1"]).await;
+            let (hold, gate) = (scene.clerk.hold(|_| true), Gate::default());
+            let running = start(scene.inbox(ORDERED).on_step(gate.at(Step::BeforeStore))).await;
+            hold.until_it_has(1).await;
+            scene.publish(&["a-2"]);
+            gate.until_reached().await;
+            drop(hold);
+            scene.expect(&["a-1"]).await;
+            several_polls().await;
+            drop(gate);
+            scene.expect_in_order(&["a-1", "a-2"]).await;
+            running.stop().await;
+        }
+
+        /// K25
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_second_receipt_is_not_visible_before_the_first_of_its_aggregate() {
+            let scene = Scene::<Db>::new().await;
+            let lock = "UPDATE accounts SET balance = 1 WHERE id = 'acc-2'";
+            scene.with_the_receipt_of("a-1", lock).await;
+            let one = start(scene.inbox(ORDERED).claim_timeout(HOUR / 60)).await;
+            let other = start(scene.worker(ORDERED).source("orders", scene.broker.queue("other"))).await;
+            let mut holder = scene.sandbox.pool.begin().await.unwrap();
+            sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
+            scene.publish(&["a-1"]);
+            Db::until_one_waits(&scene.sandbox.pool).await;
+            scene.broker.publish("other", message("a-2"));
+            several_polls().await;
+            assert_eq!(scene.rows("TRUE").await, 0);
+            assert_eq!(scene.broker.settled(), []);
+            holder.rollback().await.unwrap();
+            scene.expect_in_order(&["a-1", "a-2"]).await;
+            tokio::join!(one.stop(), other.stop());
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! A database that crashes and a network that fails lose nothing and change no order.
+
+use inbox_guarantees::outage::{Host, Hosted};
+use inbox_guarantees::proxy::Proxied as _;
+use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::{TestDatabase, all_acked, on_each_server};
+use inbox_runtime::InboxBuilder;
+use sqlx::{PgPool, Pool, Postgres};
+use tokio::task::block_in_place;
+
+use crate::scene::{ORDERED, SECOND, Scene, ids, start};
+
+async fn on_its_own_server<Db: Hosted>() -> (OwnServer, Scene<Db>) {
+    let (Host::Server(server), sandbox) = Db::alone(3).await else {
+        panic!("it has no server");
+    };
+    (server, Scene::on(sandbox))
+}
+
+/// At the crash some messages are done, one is in work, some were just acked, and more come during the outage.
+async fn survives_a_crash<Db: TestDatabase>(
+    server: &OwnServer,
+    scene: &Scene<Db>,
+    inbox: InboxBuilder<Db>,
+) {
+    let ids = ids(10, 12);
+    let hold = scene.clerk.hold(|run| run.id == "c0-3");
+    let running = start(inbox.lease(2 * SECOND)).await;
+    scene.deliver(&ids[..50]).await;
+    hold.until_it_has(1).await;
+    scene.deliver(&ids[50..100]).await;
+    block_in_place(|| server.crash());
+    drop(hold);
+    scene.publish(&ids[100..]);
+    block_in_place(|| server.again());
+    scene.expect_in_order(&ids).await;
+    all_acked(&scene.broker).await;
+    running.stop().await;
+    assert_eq!(scene.rows("status <> 'done'").await, 0);
+}
+
+on_each_server! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn work_goes_on_in_order_after_a_crash_of_the_database() {
+        let (server, scene) = on_its_own_server::<Db>().await;
+        survives_a_crash(&server, &scene, scene.inbox(ORDERED)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn work_goes_on_in_order_while_connections_are_cut() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(6, 20);
+        let (proxy, address) = Db::proxy_to(&scene.sandbox).await;
+        let inbox = scene.receiving(scene.worker_on(Pool::connect_lazy_with(address), ORDERED));
+        let running = start(inbox.lease(2 * SECOND)).await;
+        for some in ids.chunks(15) {
+            scene.deliver(&some[..5]).await;
+            scene.publish(&some[5..]);
+            tokio::time::sleep(SECOND / 1000 * fastrand::u32(..10)).await;
+            proxy.cut();
+        }
+        scene.expect_in_order(&ids).await;
+        all_acked(&scene.broker).await;
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_loses_nothing_that_was_acked_after_a_flush() {
+    let (server, scene) = on_its_own_server::<Postgres>().await;
+    // It writes its log only when somebody waits for it.
+    let admin = PgPool::connect_lazy(&server.url("POSTGRES_ADMIN_URL")).unwrap();
+    Postgres::run(&admin, "ALTER SYSTEM SET wal_writer_delay = '10s'").await;
+    Postgres::run(&admin, "SELECT pg_reload_conf()").await;
+    survives_a_crash(&server, &scene, scene.inbox(ORDERED).ack_after_flush()).await;
+}

@@ -1,0 +1,58 @@
+//! Leases that have run out come back fully released, by whichever process runs (case C38).
+
+use inbox_guarantees::{eventually, on_each_database};
+use sqlx::{Database as _, Postgres};
+
+use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, start};
+
+const RELEASED: &str = "status = 'pending' AND claimed_at IS NULL AND claimed_by IS NULL AND claim_token IS NULL \
+                        AND lost_leases = 1";
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stale_lease_is_released_by_a_process_with_other_consumers_and_its_start_is_counted() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(ORDERED, &["a-1", "a-2", "b-1"]).await;
+        scene.lease_to_a_stranger("a-1", 1).await;
+        // The reaper's own leases are shorter than this one is old.
+        scene.lease_to_a_stranger("b-1", 3600).await;
+        let reaper = start(scene.inbox(AUDIT).lease(SECOND)).await;
+        scene.until_rows(1, RELEASED).await;
+        reaper.stop().await;
+        assert_eq!(scene.rows("message_id = 'b-1' AND claim_token = 'strange'").await, 1);
+
+        let running = start(scene.worker(ORDERED)).await;
+        scene.expect_in_order(&["a-1", "a-2"]).await;
+        assert_eq!(scene.clerk.attempts("a-1"), [2]);
+        assert_eq!(scene.clerk.attempts("a-2"), [1]);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn seventy_thousand_stale_leases_are_each_released_once_in_bounded_statements() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(STORED, &["a-1"]).await;
+        scene.lease_to_a_stranger("a-1", -1).await;
+        let same = "consumer_name, source, status, headers, payload, received_at, next_attempt_at, claimed_at, \
+                    claimed_by, claim_token";
+        scene.run(&format!(
+            "INSERT INTO inbox_messages (message_id, {same}) \
+             WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 700) \
+             SELECT concat(a.i, '-', b.i), {same} FROM inbox_messages, n a, n b WHERE b.i <= 100"
+        ))
+        .await;
+        let (one, other) = tokio::join!(start(scene.inbox(AUDIT)), start(scene.inbox(AUDIT)));
+        eventually("all are released", || async {
+            // Counting them takes the server a while.
+            tokio::time::sleep(SECOND / 2).await;
+            scene.rows(RELEASED).await == 70_001
+        })
+        .await;
+        tokio::join!(one.stop(), other.stop());
+        // Only there a row shows which transaction wrote it.
+        if Db::NAME == Postgres::NAME {
+            let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
+            assert!(most <= 10_000, "{most} rows at once");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! A database, a broker and the clerk, on which any number of inboxes run as if each were a process.
+//!
+//! The message `a-2` is the second of the aggregate `a`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_guarantees::{Running, Sandbox, TestDatabase, all_acked, eventually, wait_for};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::testing::Step;
+use inbox_runtime::{
+    Envelope, HandlerSpec, Inbox, InboxBuilder, Mode, Monitor, NotBefore, OrderBy, RetryPolicy,
+};
+use sqlx::Pool;
+
+use crate::clerk::Clerk;
+
+pub(crate) const INLINE: HandlerSpec = HandlerSpec::new("billing", "charge");
+pub(crate) const STORED: HandlerSpec = INLINE.mode(Mode::Stored).timeout(HOUR);
+pub(crate) const ORDERED: HandlerSpec = STORED.order_by(OrderBy::Payload("/customer"));
+/// Another consumer, inline.
+pub(crate) const AUDIT: HandlerSpec = HandlerSpec::new("audit", "note");
+pub(crate) const DUE: NotBefore = NotBefore::Header("due");
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// Longer than any test.
+pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
+const POLL: Duration = Duration::from_millis(50);
+
+fn aggregate(id: &str) -> &str {
+    id.split_once('-').map_or(id, |(aggregate, _)| aggregate)
+}
+
+pub(crate) fn message(id: &str) -> Envelope {
+    Envelope::new(format!(r#"{{"customer":"{}"}}"#, aggregate(id))).id(id)
+}
+
+/// The ids of so many aggregates with so many messages each, in turns.
+pub(crate) fn ids(aggregates: usize, each: usize) -> Vec<String> {
+    let turn = |n| (0..aggregates).map(move |aggregate| format!("c{aggregate}-{n}"));
+    (1..=each).flat_map(turn).collect()
+}
+
+/// Time for what must not happen.
+pub(crate) async fn several_polls() {
+    tokio::time::sleep(6 * POLL).await;
+}
+
+pub(crate) async fn start<Db: TestDatabase>(builder: InboxBuilder<Db>) -> Running {
+    watch(builder).await.0
+}
+
+pub(crate) async fn watch<Db: TestDatabase>(builder: InboxBuilder<Db>) -> (Running, Monitor) {
+    let inbox = builder.build().await.unwrap();
+    let monitor = inbox.monitor();
+    (Running::start(inbox), monitor)
+}
+
+pub(crate) struct Scene<Db: TestDatabase> {
+    pub(crate) sandbox: Sandbox<Db>,
+    pub(crate) broker: MemoryBroker,
+    pub(crate) clerk: Clerk,
+}
+
+impl<Db: TestDatabase> Scene<Db> {
+    pub(crate) async fn new() -> Self {
+        Self::on(Db::fresh(3).await)
+    }
+
+    pub(crate) fn on(sandbox: Sandbox<Db>) -> Self {
+        Self {
+            sandbox,
+            broker: MemoryBroker::new(),
+            clerk: Clerk::default(),
+        }
+    }
+
+    /// An inbox that receives and works.
+    pub(crate) fn inbox(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
+        self.receiving(self.worker(spec))
+    }
+
+    pub(crate) fn receiving(&self, worker: InboxBuilder<Db>) -> InboxBuilder<Db> {
+        worker.source("orders", self.broker.queue("orders"))
+    }
+
+    /// An inbox without a source.
+    pub(crate) fn worker(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
+        let address = Clone::clone(&*self.sandbox.pool.connect_options());
+        let options = self.sandbox.pool.options().clone().max_connections(8);
+        self.worker_on(options.connect_lazy_with(address), spec)
+    }
+
+    /// Its leases do not run out, so the reaper cannot make up for what another part forgot.
+    pub(crate) fn worker_on(&self, pool: Pool<Db>, spec: HandlerSpec) -> InboxBuilder<Db> {
+        let retry = RetryPolicy::default().first_delay(POLL / 5);
+        Inbox::builder(pool)
+            .register(self.clerk.handler::<Db>(spec))
+            .lease(HOUR)
+            .poll_interval(POLL)
+            .retry(retry.longest_delay(2 * POLL))
+    }
+
+    pub(crate) fn publish(&self, ids: &[impl AsRef<str>]) {
+        for id in ids {
+            self.broker.publish("orders", message(id.as_ref()));
+        }
+    }
+
+    /// Publishes, and waits for the acks.
+    pub(crate) async fn deliver(&self, ids: &[impl AsRef<str>]) {
+        self.publish(ids);
+        all_acked(&self.broker).await;
+    }
+
+    pub(crate) async fn deliver_one(&self, envelope: Envelope) {
+        self.broker.publish("orders", envelope);
+        all_acked(&self.broker).await;
+    }
+
+    /// Leaves messages as a process does that ends right after their receipt.
+    pub(crate) async fn store(&self, spec: HandlerSpec, ids: &[impl AsRef<str>]) {
+        for id in ids {
+            let envelope = message(id.as_ref()).header("due", "2100-01-01T00:00:00Z");
+            self.broker.publish("orders", envelope);
+        }
+        let running = start(self.inbox(spec.not_before(DUE))).await;
+        all_acked(&self.broker).await;
+        running.stop().await;
+        self.run("UPDATE inbox_messages SET not_before = NULL, next_attempt_at = received_at WHERE not_before IS NOT NULL")
+            .await;
+    }
+
+    /// Gives a message to a process that never does anything, with a lease that ends in so many seconds.
+    pub(crate) async fn lease_to_a_stranger(&self, id: &str, seconds: i64) {
+        let (began, ends) = (Db::in_seconds(-2), Db::in_seconds(seconds));
+        self.run(&format!(
+            "UPDATE inbox_messages SET status = 'processing', claimed_by = 'stranger', claim_token = 'strange', \
+             claimed_at = {began}, next_attempt_at = {ends} WHERE message_id = '{id}' AND consumer_name = 'billing'"
+        ))
+        .await;
+    }
+
+    /// Makes a statement part of the receipt of one message; on PostgreSQL, of its COMMIT.
+    pub(crate) async fn with_the_receipt_of(&self, id: &str, statement: &str) {
+        let trigger = "TRIGGER extra AFTER INSERT ON inbox_messages";
+        let is_it = format!("new.message_id = '{id}'");
+        self.run(&match <Db as sqlx::Database>::NAME {
+            "PostgreSQL" => format!(
+                "CREATE FUNCTION extra() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN new; END $$; \
+                 CREATE CONSTRAINT {trigger} INITIALLY DEFERRED FOR EACH ROW WHEN ({is_it}) EXECUTE FUNCTION extra()"
+            ),
+            "MySQL" => format!("CREATE {trigger} FOR EACH ROW IF {is_it} THEN {statement}; END IF"),
+            _ => format!("CREATE {trigger} WHEN {is_it} BEGIN {statement}; END"),
+        })
+        .await;
+    }
+
+    pub(crate) async fn run(&self, sql: &str) {
+        Db::run(&self.sandbox.pool, sql).await;
+    }
+
+    pub(crate) async fn number(&self, sql: &str) -> i64 {
+        Db::number(&self.sandbox.pool, sql).await
+    }
+
+    /// How many rows of `inbox_messages` meet a condition.
+    pub(crate) async fn rows(&self, condition: &str) -> i64 {
+        let sql = format!("SELECT count(*) FROM inbox_messages WHERE {condition}");
+        self.number(&sql).await
+    }
+
+    pub(crate) async fn until_rows(&self, count: i64, condition: &str) {
+        eventually(&format!("{count} rows with {condition}"), || async {
+            self.rows(condition).await == count
+        })
+        .await;
+    }
+
+    /// The ids that a consumer has booked, in that order.
+    pub(crate) async fn booked(&self, consumer: &str) -> Vec<String> {
+        let sql = format!("SELECT msg_id FROM ledger WHERE account = '{consumer}' ORDER BY id");
+        Db::texts(&self.sandbox.pool, &sql).await
+    }
+
+    /// Waits until billing has booked these, each once, and no others.
+    pub(crate) async fn expect(&self, ids: &[impl AsRef<str>]) {
+        self.expect_sorted(ids.iter().map(AsRef::as_ref).collect(), |id| id)
+            .await;
+    }
+
+    /// The same, and those of each aggregate in this order.
+    pub(crate) async fn expect_in_order(&self, ids: &[impl AsRef<str>]) {
+        self.expect_sorted(ids.iter().map(AsRef::as_ref).collect(), aggregate)
+            .await;
+    }
+
+    async fn expect_sorted(&self, mut ids: Vec<&str>, key: fn(&str) -> &str) {
+        eventually(&format!("{} are booked", ids.len()), || async {
+            self.booked("billing").await.len() >= ids.len()
+        })
+        .await;
+        let mut booked = self.booked("billing").await;
+        booked.sort_by(|one, other| key(one).cmp(key(other)));
+        ids.sort_by_key(|id| key(id));
+        assert_eq!(booked, ids);
+    }
+}
+
+/// Holds an inbox at a step until it is dropped.
+#[derive(Default)]
+pub(crate) struct Gate {
+    is_reached: Arc<AtomicBool>,
+    is_open: Arc<AtomicBool>,
+}
+
+impl Gate {
+    pub(crate) fn at(&self, step: Step) -> impl Fn(Step, &str) + use<> {
+        let (is_reached, is_open) = (Arc::clone(&self.is_reached), Arc::clone(&self.is_open));
+        move |reached, _| {
+            if reached == step {
+                is_reached.store(true, Ordering::SeqCst);
+                wait_for(&is_open);
+            }
+        }
+    }
+
+    pub(crate) async fn until_reached(&self) {
+        eventually("the step is reached", || async {
+            self.is_reached.load(Ordering::SeqCst)
+        })
+        .await;
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        self.is_open.store(true, Ordering::SeqCst);
+    }
+}

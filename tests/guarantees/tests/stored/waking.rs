@@ -1,0 +1,132 @@
+//! A message runs when it is due: not before, and without waiting for a poll where somebody knows of it.
+
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use inbox_guarantees::{Running, TestDatabase as _, eventually, on_each_database};
+use sqlx::postgres::PgListener;
+use sqlx::{AssertSqlSafe, Executor as _, Postgres};
+
+use crate::clerk::Hold;
+use crate::scene::{DUE, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start};
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_process_needs_no_poll_for_its_receipts_their_successors_and_their_retries() {
+        let scene = Scene::<Db>::new().await;
+        let ids = ids(10, 3);
+        scene.clerk.fail(|run| (run.id == "c0-2" && run.attempt < 3).then(|| "not yet".into()));
+        let running = start(scene.inbox(ORDERED).poll_interval(HOUR)).await;
+        several_polls().await;
+        scene.publish(&ids);
+        scene.expect_in_order(&ids).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_waits_for_its_time_and_its_aggregate_with_it() {
+        let scene = Scene::<Db>::new().await;
+        let running = start(scene.inbox(ORDERED.not_before(DUE)).poll_interval(HOUR)).await;
+        let (began, now) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
+        let soon = (now.as_secs() + 2).to_string();
+        for envelope in [
+            message("a-1").header("due", "2001-01-01T00:00:00Z"),
+            message("a-2").header("due", soon.clone()),
+            message("a-3"),
+            message("b-1").header("due", soon),
+            message("c-1").header("due", "2100-01-01T00:00:00+02:00"),
+            message("c-2"),
+        ] {
+            scene.broker.publish("orders", envelope);
+        }
+        scene.expect_in_order(&["a-1", "a-2", "a-3", "b-1"]).await;
+        for id in ["a-2", "b-1"] {
+            assert!(scene.clerk.runs_of(id)[0].at >= began + SECOND, "{id} ran early");
+        }
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_time_that_is_none_is_a_dead_letter_that_names_the_header() {
+        let scene = Scene::<Db>::new().await;
+        let running = start(scene.inbox(STORED.not_before(DUE))).await;
+        for (id, time) in [("a-1", &b"tomorrow"[..]), ("a-2", b"\xff\0"), ("a-3", b"99999999999999999999999")] {
+            scene.deliver_one(message(id).header("due", time)).await;
+        }
+        assert_eq!(scene.sandbox.dead_letters().await, ["invalid_time"; 3]);
+        for text in scene.sandbox.dead_letter_texts().await {
+            assert!(text.contains("due"), "{text}");
+        }
+        // Beyond what a column holds. Stored or dead, it is acked and does not run.
+        scene.deliver_one(message("b-1").header("due", "9999-12-31T23:59:59-12:00")).await;
+        several_polls().await;
+        running.stop().await;
+        assert_eq!(scene.sandbox.ledger_total().await, 0);
+    }
+}
+
+const LISTENERS: &str =
+    "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+
+/// A process that receives and notifies, while its only worker is busy.
+async fn busy_receiver(scene: &Scene<Postgres>) -> (Running, Hold) {
+    let hold = scene.clerk.hold(|run| run.id == "busy");
+    let inbox = scene.inbox(STORED).concurrency(1).prefetch(64);
+    let running = start(inbox.listen_notify()).await;
+    scene.deliver(&["busy"]).await;
+    hold.until_it_has(1).await;
+    (running, hold)
+}
+
+async fn until_listening(scene: &Scene<Postgres>, processes: i64) {
+    eventually("each process listens on one connection", || async {
+        scene.number(&format!("SELECT count(*) {LISTENERS}")).await == processes
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_wakes_another_process_also_after_its_listener_was_cut_off() {
+    let scene = Scene::new().await;
+    let (receiver, hold) = busy_receiver(&scene).await;
+    let worker = start(scene.worker(STORED).poll_interval(HOUR).listen_notify()).await;
+    let ids = ids(1, 3);
+    for (index, is_cut_off) in [false, true, false].into_iter().enumerate() {
+        until_listening(&scene, 2).await;
+        several_polls().await;
+        if is_cut_off {
+            let cut = format!("SELECT pg_terminate_backend(pid) {LISTENERS}");
+            scene.run(&cut).await;
+        }
+        scene.publish(&[&ids[index]]);
+        scene.expect(&ids[..=index]).await;
+    }
+    drop(hold);
+    tokio::join!(receiver.stop(), worker.stop());
+    until_listening(&scene, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_gets_one_notification_for_a_commit_at_most() {
+    let scene = Scene::new().await;
+    let pool = &scene.sandbox.pool;
+    let (receiver, hold) = busy_receiver(&scene).await;
+    until_listening(&scene, 1).await;
+    let listen = Postgres::texts(pool, &format!("SELECT query {LISTENERS}")).await;
+    let mut listener = PgListener::connect_with(pool).await.unwrap();
+    let listen = AssertSqlSafe(format!("{}; LISTEN the_end", listen[0]));
+    listener.execute(sqlx::raw_sql(listen)).await.unwrap();
+
+    scene.deliver(&ids(100, 1)).await;
+    several_polls().await;
+    scene.run("NOTIFY the_end").await;
+    let mut heard = 0;
+    while listener.recv().await.unwrap().channel() != "the_end" {
+        heard += 1;
+    }
+    let commits =
+        "SELECT count(DISTINCT received_at) FROM inbox_messages WHERE message_id <> 'busy'";
+    let commits = scene.number(commits).await;
+    assert!((1..=commits).contains(&heard), "{heard} for {commits}");
+    drop(hold);
+    receiver.stop().await;
+}
