@@ -210,6 +210,24 @@ on_each_database! {
         perform("clearing", &task, &id, Some(attempt.0), tx).await
     }
 
+    #[inbox_handler(consumer = "printing", max_attempts = 8, on = "Task", from = "invoices", mode = "stored")]
+    async fn printing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        perform("printing", &task, &id, Some(attempt.0), tx).await
+    }
+
+    #[inbox_handler(consumer = "filing", max_attempts = 8, on = "Task", from = "invoices")]
+    async fn filing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        perform("filing", &task, &id, Some(attempt.0), tx).await
+    }
+
+    #[inbox_handler(
+        consumer = "posting", max_attempts = 8, on = "Task", from = "postings",
+        mode = "stored", order_by = "payload:/account", on_dead_letter = "continue",
+    )]
+    async fn posting(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        perform("posting", &task, &id, Some(attempt.0), tx).await
+    }
+
     /// Some of its messages end the process.
     #[inbox_handler(consumer = "peril", max_attempts = 3, on = "Task", from = "perils")]
     async fn peril(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
@@ -237,6 +255,9 @@ on_each_database! {
                 .register(bookkeeping::handler())
                 .register(metering::handler())
                 .register(statistics::handler())
+                .register(printing::handler())
+                .register(filing::handler())
+                .register(posting::handler())
                 .register(peril::handler())
                 .messages_per_transaction(8)
                 .share_at_once()
@@ -331,18 +352,18 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
         match process.duty.engine {
             Engine::Postgres => {
                 let options = Postgres::seeing_the_clock()
-                    .max_connections(12)
+                    .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
                 postgres::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
             }
             Engine::MySql => {
                 let options = MySql::seeing_the_clock()
-                    .max_connections(12)
+                    .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
                 mysql::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
             }
             Engine::Sqlite => {
-                let pool = sqlite_pool(process.duty.database.as_ref(), 6).await;
+                let pool = sqlite_pool(process.duty.database.as_ref(), 8).await;
                 sqlite::run(pool, process, stop).await;
             }
         }

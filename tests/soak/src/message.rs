@@ -34,7 +34,7 @@ impl Place {
 }
 
 /// One queue for each way in which messages are handled.
-pub(crate) const PLACES: [Place; 8] = [
+pub(crate) const PLACES: [Place; 10] = [
     // Two consumers of one delivery.
     Place::new("orders", &["billing", "audit"]),
     // Each in a transaction of its own.
@@ -53,7 +53,14 @@ pub(crate) const PLACES: [Place; 8] = [
     Place::new("perils", &["peril"]),
     // Its handler needs a partner, and has the default retry policy.
     Place::new(PARCELS, &["shipping"]),
+    // Stored for one consumer, inline for the other.
+    Place::new("invoices", &["printing", "filing"]),
+    // Stored, and those of one account in the order of their receipt.
+    Place::new("postings", &[IN_ORDER]),
 ];
+
+/// The consumer that keeps its order through everything.
+pub(crate) const IN_ORDER: &str = "posting";
 
 /// The place of the messages that fail for no other reason than that the partner is away.
 pub(crate) const PARCELS: &str = "parcels";
@@ -250,6 +257,9 @@ impl Message {
         let (consumers, expected) = match (self.form, self.task.act) {
             (Form::Stranger, _) => (nobody, Expected::Dead("unknown_type")),
             (Form::Nameless, _) => (self.consumers(), Expected::Dead("invalid_id")),
+            (Form::Broken, _) if self.consumers() == [IN_ORDER] => {
+                (self.consumers(), Expected::Dead("no_ordering_key"))
+            }
             (Form::Broken, _) => (self.consumers(), Expected::Dead("undecodable")),
             (Form::Good, Act::Fail | Act::Panic | Act::Kill) => {
                 (self.consumers(), Expected::Dead("attempts_exhausted"))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use inbox_guarantees::{Sandbox, TestDatabase};
 
-use crate::message::{ACCOUNTS, Expected, Message, PLACES, account, account_name};
+use crate::message::{ACCOUNTS, Expected, IN_ORDER, Message, PLACES, account, account_name};
 
 /// One consumer's message, by its name; the consumer "" stands for nobody.
 type Key = (String, String);
@@ -67,6 +67,7 @@ pub(crate) async fn judge<Db: TestDatabase>(
         verdict.note(&key, format_args!("nobody produced it, but {found:?}"));
     }
     verdict.judge_sums(sandbox, &claims).await;
+    verdict.judge_order(sandbox).await;
     verdict
 }
 
@@ -127,7 +128,7 @@ impl Verdict {
                 ));
             }
         }
-        let waiting = "SELECT count(*) FROM inbox_messages WHERE status <> 'done'";
+        let waiting = "SELECT count(*) FROM inbox_messages WHERE status NOT IN ('done', 'dead')";
         let waiting = Db::number(&sandbox.pool, waiting).await;
         if waiting != 0 {
             self.wrong
@@ -138,6 +139,28 @@ impl Verdict {
                     AND inbox_processed_messages.consumer_name = inbox_attempts.consumer_name)";
         self.counted_late =
             usize::try_from(Db::number(&sandbox.pool, late).await).unwrap_or_default();
+    }
+
+    /// Each account was booked in the order of the stored rows, which is that of their receipt.
+    async fn judge_order<Db: TestDatabase>(&mut self, sandbox: &Sandbox<Db>) {
+        let sql = format!(
+            "SELECT concat(account, '|', msg_id, '|', COALESCE(m.id, 0)) FROM ledger \
+             LEFT JOIN inbox_messages m ON message_id = msg_id AND consumer_name = '{IN_ORDER}' \
+             WHERE account LIKE '{IN_ORDER}/%' ORDER BY ledger.id"
+        );
+        let rows = Db::texts(&sandbox.pool, &sql).await;
+        let mut last = HashMap::new();
+        for [account, name, row] in rows.iter().map(|row| parts(row)) {
+            let row: i64 = row.parse().expect("an id that is no number");
+            if row == 0 {
+                self.wrong.push(format!("{name} has no stored row"));
+            } else if let Some((other, its_row)) = last.insert(account, (name, row))
+                && its_row > row
+            {
+                self.wrong
+                    .push(format!("{other} overtook {name} on {account}"));
+            }
+        }
     }
 
     fn note(&mut self, key: &Key, what: std::fmt::Arguments<'_>) {
