@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
+    on_each_database, order,
 };
 use inbox_runtime::dead_letters::{DeadLetterQuery, Replay};
 use inbox_runtime::stored::{ReplayRequest, Selection, StoppedAggregate, StoredMessages};
@@ -14,7 +14,8 @@ use inbox_runtime::{
     Attempt, Envelope, HandlerError, Inbox, MessageId, OperatorError, PurgePolicy, State, Tables,
     Tx, inbox_handler,
 };
-use sqlx::Database as _;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Database as _, PgPool, Postgres};
 use tokio::sync::Notify;
 
 const DAY: i64 = 24 * 60 * 60;
@@ -86,7 +87,7 @@ async fn the_stopped<Db: TestDatabase>(stored: &StoredMessages<Db>) -> StoppedAg
 
 on_each_database! {
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 1)]
-    async fn charge(
+    pub(super) async fn charge(
         order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt, State(script): State<Script>,
     ) -> Result<(), HandlerError> {
         assert_eq!(attempt, Attempt(1));
@@ -166,6 +167,35 @@ on_each_database! {
         assert_eq!(ledger(&sandbox).await, "a b c d e");
         stored.replay(&Selection::new().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e e");
+        stage.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_skip_waits_for_a_next_message_that_somebody_has_locked() {
+        let (sandbox, stored) = opened::<Db>().await;
+        done(&sandbox, ["stopped", "waiting"]).await;
+        set(&sandbox, "%", "status = message_id, ordering_key = 'acc-1'").await;
+        let head = the_stopped(&stored).await.head;
+        let mut other = sandbox.pool.begin().await.unwrap();
+        sqlx::query("UPDATE inbox_messages SET source = 'shop' WHERE id = 2").execute(&mut *other).await.unwrap();
+        let skip = tokio::spawn(async move { stored.skip(head, "ada").await });
+        Db::until_one_waits(&sandbox.pool).await;
+        other.rollback().await.unwrap();
+        skip.await.unwrap().unwrap();
+        assert_eq!(ids_where(&sandbox, "status = 'pending'").await, ["waiting"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn discarding_another_message_under_the_id_of_a_head_leaves_its_aggregate_stopped() {
+        let (sandbox, stored) = opened::<Db>().await;
+        let stage = received(&sandbox, Script::default().once("a", FAIL)).await;
+        assert_eq!(ledger(&sandbox).await, "");
+        stage.broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":7}"#).id("a"));
+        all_acked(&stage.broker).await;
+        let letters = stored.dead_letters().list(&DeadLetterQuery::new()).await.unwrap().entries;
+        stored.dead_letters().discard(letters[0].id, "ada").await.unwrap();
+        assert_eq!(ledger(&sandbox).await, "");
+        assert_eq!(the_stopped(&stored).await.dead_letter.as_ref(), Some(&letters[1]));
         stage.stop().await;
     }
 
@@ -349,4 +379,33 @@ on_each_database! {
         let claims = "SELECT message_id FROM inbox_processed_messages ORDER BY message_id";
         assert_eq!(Db::texts(&sandbox.pool, claims).await, ["dead", "old", "stopped", "waiting"]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rehearsal_and_replay_work_behind_a_transaction_pooler() {
+    let sandbox = Postgres::fresh(2).await;
+    done(&sandbox, ["commits", "good"]).await;
+    let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
+    let pooler = pooler.database(sandbox.pool.connect_options().get_database().unwrap());
+    let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
+    let inbox = Inbox::builder(pool.clone())
+        .behind_transaction_pooler()
+        .register(postgres::charge::handler())
+        .state(Script::default().once("commits", [run("COMMIT")]));
+    let (inbox, all) = (inbox.build().await.unwrap(), Selection::new());
+    let report = inbox.rehearse(&all, |_| {}).await.unwrap();
+    assert_eq!(
+        (report.succeeded, sandbox.ledger_total().await),
+        (1, 0),
+        "{report}"
+    );
+
+    let stored = StoredMessages::open_behind_transaction_pooler(pool, &Tables::default()).await;
+    stored.unwrap().replay(&all, REQUEST, |_| {}).await.unwrap();
+    let running = Running::start(inbox);
+    ledger(&sandbox).await;
+    running.stop().await;
+    sandbox
+        .assert_stored_exactly(["commits", "good"].map(String::from))
+        .await;
 }
