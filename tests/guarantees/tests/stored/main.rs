@@ -10,6 +10,7 @@ mod groups;
 mod kills;
 mod leases;
 mod modes;
+mod neighbours;
 mod order;
 mod outages;
 mod reaper;

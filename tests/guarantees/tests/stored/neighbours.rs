@@ -1,0 +1,120 @@
+//! What is wrong with one version, one message or one consumer does not spread to the others.
+
+use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
+use inbox_runtime::{Envelope, HandlerError, Inbox, Mode};
+use sqlx::Postgres;
+
+use crate::clerk::Clerk;
+use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, ids, message, start, watch};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_version_leaves_a_new_type_to_the_newer_one_for_a_day() {
+    let scene = Scene::<Postgres>::new().await;
+    scene.store(ORDERED, &["a-1", "a-2", "b-1"]).await;
+    let long_ago = Postgres::in_seconds(-90_000);
+    scene
+        .run(&format!(
+            "UPDATE inbox_messages SET received_at = {long_ago} WHERE message_id = 'b-1'"
+        ))
+        .await;
+    let (older, monitor) = watch(scene.worker(ORDERED.on(&["Old"]))).await;
+    scene
+        .until_rows(1, "status = 'stopped' AND message_id = 'b-1'")
+        .await;
+    eventually("it says so", || async { monitor.health().fault.is_some() }).await;
+    older.stop().await;
+    let newer = start(scene.worker(ORDERED)).await;
+    scene.expect_in_order(&["a-1", "a-2"]).await;
+    newer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_without_sources_takes_the_handler_of_the_source_that_delivered() {
+    let scene = Scene::<Postgres>::new().await;
+    scene.store(STORED, &["a-1"]).await;
+    let stranger = Clerk::default();
+    let builder = Inbox::builder(scene.sandbox.another_pool(8).await)
+        .register(stranger.handler::<Postgres>(STORED.from(&["refunds"])))
+        .register(scene.clerk.handler::<Postgres>(STORED.from(&["orders"])))
+        .register(stranger.handler::<Postgres>(STORED.from(&["returns"])));
+    let running = start(builder.concurrency(1)).await;
+    scene.expect(&["a-1"]).await;
+    running.stop().await;
+    assert_eq!(stranger.runs().len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_attempt_of_an_inline_message_does_not_wait_for_a_stored_handler() {
+    let scene = Scene::<Postgres>::new().await;
+    let slow = scene.clerk.hold(|run| run.consumer == "billing");
+    scene.clerk.fail(|run| {
+        (run.id == "b-1" && run.attempt == 1)
+            .then(|| HandlerError::retry_after(SECOND / 20, "not yet"))
+    });
+    let inline = scene
+        .clerk
+        .handler::<Postgres>(AUDIT.on(&["Inline"]).max_attempts(2));
+    let running = start(scene.inbox(STORED.on(&["Slow"])).register(inline)).await;
+    scene.deliver_one(message("a-1").message_type("Slow")).await;
+    slow.until_it_has(1).await;
+    scene
+        .deliver_one(message("b-1").message_type("Inline"))
+        .await;
+    assert_eq!(scene.booked("audit").await, ["b-1"]);
+    drop(slow);
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_without_a_key_among_good_ones_neither_pause_nor_stop_anything() {
+    let scene = Scene::<Postgres>::new().await;
+    let slow = scene.clerk.hold(|_| true);
+    let running = start(scene.inbox(ORDERED).pause_after(2)).await;
+    for id in ids(1, 3) {
+        scene
+            .deliver_one(Envelope::new("{}").id(format!("{id}-bad")))
+            .await;
+        scene.deliver(&[id]).await;
+    }
+    // The producer sends one of them again, with its key.
+    scene.deliver(&["c0-1-bad", "c0-4"]).await;
+    drop(slow);
+    scene.expect_in_order(&ids(1, 4)).await;
+    assert_eq!(scene.sandbox.dead_letters().await.len(), 4);
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_whose_lock_is_held_elsewhere_keeps_no_other_from_storing() {
+    let scene = Scene::<Postgres>::new().await;
+    let mut frozen = scene.sandbox.pool.begin().await.unwrap();
+    let lock = "INSERT INTO inbox_locks VALUES ('order of billing')";
+    sqlx::raw_sql(lock).execute(&mut *frozen).await.unwrap();
+    let other = AUDIT.mode(Mode::Stored);
+    let builder = scene
+        .inbox(ORDERED)
+        .register(scene.clerk.handler::<Postgres>(other));
+    let running = start(builder.claim_timeout(SECOND / 4)).await;
+    scene.publish(&ids(20, 1));
+    Postgres::until_one_waits(&scene.sandbox.pool).await;
+    scene.publish(&["late"]);
+    scene
+        .until_rows(21, "consumer_name = 'audit' AND status = 'done'")
+        .await;
+    frozen.rollback().await.unwrap();
+    all_acked(&scene.broker).await;
+    scene.until_rows(42, "status = 'done'").await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_is_put_aside_for_ever_stops_no_poll_on_postgres() {
+    let scene = Scene::<Postgres>::new().await;
+    scene.store(STORED, &["aside", "a-1"]).await;
+    scene
+        .run("UPDATE inbox_messages SET next_attempt_at = 'infinity' WHERE message_id = 'aside'")
+        .await;
+    let running = start(scene.worker(STORED)).await;
+    scene.expect(&["a-1"]).await;
+    running.stop().await;
+}
