@@ -13,7 +13,7 @@ use crate::results::Spread;
 use crate::stopwatch::Pid;
 use crate::workload::ACCOUNTS;
 
-const DATABASE: &str = "inbox_bench";
+pub(crate) const DATABASE: &str = "inbox_bench";
 const TABLES: &str = "
     CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL);
     CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -82,6 +82,11 @@ impl Database {
         self.server
     }
 
+    /// A superuser's connection to it.
+    pub(crate) const fn admin(&mut self) -> &mut PgConnection {
+        &mut self.admin
+    }
+
     pub(crate) fn version(&self) -> &str {
         self.version.split(' ').next().unwrap_or_default()
     }
@@ -130,7 +135,7 @@ impl Database {
     /// Brings the tables to where every run begins, with nothing left to write for the server.
     pub(crate) async fn empty(&mut self) -> Result<()> {
         let fill = format!(
-            "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters; \
+            "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages; \
              INSERT INTO accounts SELECT n, 0 FROM generate_series(0, {ACCOUNTS} - 1) n"
         );
         self.admin
@@ -148,6 +153,15 @@ impl Database {
 
     /// Exactly once: as many ledger rows, distinct ids and claims as messages, and balances that agree.
     pub(crate) async fn check(&mut self, messages: usize) -> Result<()> {
+        self.check_with_claims(messages, messages).await
+    }
+
+    /// The same, where only `claimed` of the messages were claimed.
+    pub(crate) async fn check_with_claims(
+        &mut self,
+        messages: usize,
+        claimed: usize,
+    ) -> Result<()> {
         let (rows, ids, claims, failed, booked, balances): (i64, i64, i64, i64, i64, i64) =
             sqlx::query_as(
                 "SELECT count(*), count(DISTINCT msg_id), \
@@ -156,8 +170,8 @@ impl Database {
             )
             .fetch_one(&mut self.admin)
             .await?;
-        let expected = i64::try_from(messages)?;
-        if (rows, ids, claims, failed) != (expected, expected, expected, 0) || booked != balances {
+        let (expected, claimed) = (i64::try_from(messages)?, i64::try_from(claimed)?);
+        if (rows, ids, claims, failed) != (expected, expected, claimed, 0) || booked != balances {
             return Err(format!(
                 "not exactly once: {expected} messages, {rows} ledger rows, {ids} distinct ids, {claims} claims, \
                  {failed} dead letters, {booked} booked, {balances} in the accounts"

@@ -1,6 +1,5 @@
 //! `docs/benchmark.md` and its chart.
 
-use std::fmt::Write as _;
 use std::path::Path as FilePath;
 
 use crate::Result;
@@ -56,28 +55,50 @@ impl Document {
         self.charted.push((path, table));
     }
 
-    /// Writes the files into the folder `docs`.
-    pub(crate) fn write(&self) -> Result<()> {
+    /// Writes the files into the folder `docs`. Unless this `is_whole`, what it lacks stays as it is there.
+    pub(crate) fn write(&self, is_whole: bool) -> Result<()> {
         let folder = FilePath::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs"));
-        std::fs::create_dir_all(folder)?;
-        let mut text = include_str!("introduction.md").to_owned();
-        for condition in &self.conditions {
-            writeln!(text, "- {condition}")?;
-        }
+        let file = folder.join("benchmark.md");
         if let Some(svg) = self.svg() {
             std::fs::write(folder.join("benchmark.svg"), svg)?;
-            text.push_str(
-                "\n![Messages per second relative to the loop written by hand](benchmark.svg)\n",
-            );
         }
-        for section in &self.sections {
-            write!(text, "\n## {}\n\n{}\n", section.title, section.about)?;
-            for table in &section.tables {
-                write!(text, "\n{table}")?;
+        let text = if is_whole {
+            self.put_into(&self.head(), "")
+        } else {
+            let apart = format!("\nFrom a run of its own. {}\n", self.conditions.join(" "));
+            self.put_into(&std::fs::read_to_string(&file)?, &apart)
+        };
+        Ok(std::fs::write(file, text)?)
+    }
+
+    fn head(&self) -> String {
+        format!(
+            "{}- {}\n\n![Messages per second relative to the loop written by hand](benchmark.svg)\n",
+            include_str!("introduction.md"),
+            self.conditions.join("\n- ")
+        )
+    }
+
+    /// Each section, with `remark`, takes the place of its namesake in `text`, or else comes last.
+    fn put_into(&self, text: &str, remark: &str) -> String {
+        const HEADING: &str = "\n## ";
+        let mut parts: Vec<String> = text.split(HEADING).map(str::to_owned).collect();
+        for Section {
+            title,
+            about,
+            tables,
+        } in &self.sections
+        {
+            let new = format!("{title}\n\n{about}\n{remark}\n{}", tables.join("\n"));
+            match parts
+                .iter_mut()
+                .find(|old| old.lines().next() == Some(title))
+            {
+                Some(old) => *old = new,
+                None => parts.push(new),
             }
         }
-        std::fs::write(folder.join("benchmark.md"), text)?;
-        Ok(())
+        parts.join(HEADING)
     }
 
     fn svg(&self) -> Option<String> {
@@ -101,5 +122,23 @@ impl Document {
             .collect();
         let title = format!("New messages, concurrency {}", self.charted_concurrency);
         Some(chart::svg(&title, &legend, &variants))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sections_that_were_not_measured_stay() {
+        let mut document = Document::default();
+        for title in ["A", "C"] {
+            document.section(title, "new");
+            document.table(&"### T\n");
+        }
+        assert_eq!(
+            document.put_into("# Head\n\n## AB\n\nkept\n\n## A\n\n### old\n", ""),
+            "# Head\n\n## AB\n\nkept\n\n## A\n\nnew\n\n### T\n\n## C\n\nnew\n\n### T\n"
+        );
     }
 }

@@ -22,7 +22,7 @@ const QUEUE: &str = "orders";
 pub(crate) const SHARED: usize = 16;
 
 #[inbox_handler(consumer = "bench")]
-async fn charge(
+pub(crate) async fn charge(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
     id: MessageId,
@@ -43,7 +43,7 @@ async fn charge_in_order(
 
 /// The same for many messages, with statements for all of them.
 #[inbox_handler(consumer = "bench", batch(max = 100))]
-async fn post(
+pub(crate) async fn post(
     orders: Batch<OrderPlaced>,
     tx: &mut Tx<Postgres>,
 ) -> std::result::Result<(), sqlx::Error> {

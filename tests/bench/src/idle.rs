@@ -3,24 +3,16 @@
 //! The framework and the loop written by hand both run the whole time, each on its own channel, and get messages in
 //! turn, one at a time, with pauses between.
 
-use std::fmt;
-use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
-use inbox_runtime::{
-    Assignment, Capabilities, Deliveries, Delivery, Envelope, IdSource, Settle, SettleError,
-    SettleToken, Source, SourceError, Verdict,
-};
 use sqlx::PgPool;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::database::{Database, Path};
+use crate::latencies::{Latencies, Table};
+use crate::line::{Line, OneByOne, WorkersEnd};
 use crate::options::Options;
-use crate::results::Spread;
 use crate::workload::{Work, read};
 use crate::{Result, by_hand, framework, progress};
 
@@ -31,36 +23,11 @@ const WORKERS: usize = 4;
 const LONG_PAUSE: Duration = Duration::from_millis(5_500);
 const SHORT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Latencies of one kind of pause.
-#[derive(Debug)]
-pub(crate) struct Table {
-    title: String,
-    /// By round: by hand, framework.
-    rounds: Vec<[Latencies; 2]>,
-}
-
-/// Of single messages, in order of size, in microseconds.
-#[derive(Debug)]
-struct Latencies(Vec<f64>);
-
-impl Latencies {
-    fn of(mut micros: Vec<f64>) -> Self {
-        micros.sort_by(f64::total_cmp);
-        Self(micros)
-    }
-
-    /// The smallest that so many hundredths of them do not exceed.
-    fn percentile(&self, hundredths: usize) -> f64 {
-        let place = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
-        self.0.get(place).copied().unwrap_or(f64::NAN)
-    }
-}
-
 pub(crate) async fn tables(
     database: &mut Database,
     options: &Options,
     path: Path,
-) -> Result<Vec<Table>> {
+) -> Result<Vec<Table<2>>> {
     let (short, long) = if options.quick { (150, 2) } else { (500, 4) };
     let mut tables = Vec::new();
     for (pause, rounds, messages) in [(SHORT_PAUSE, options.rounds, short), (LONG_PAUSE, 1, long)] {
@@ -72,6 +39,8 @@ pub(crate) async fn tables(
         progress::tell(format_args!("{title}"));
         let mut table = Table {
             title,
+            base: "by hand",
+            names: ["by hand, pool", "framework"],
             rounds: Vec::new(),
         };
         for round in 1..=rounds {
@@ -141,43 +110,6 @@ async fn round_of(
     Ok(micros.map(Latencies::of))
 }
 
-/// A way for messages, and the times of their acks.
-struct Line {
-    messages: UnboundedSender<Envelope>,
-    acks: UnboundedReceiver<Instant>,
-}
-
-/// The other end of it.
-struct WorkersEnd {
-    messages: UnboundedReceiver<Envelope>,
-    acks: UnboundedSender<Instant>,
-}
-
-impl Line {
-    fn new() -> (Self, WorkersEnd) {
-        let (send_message, messages) = unbounded_channel();
-        let (send_ack, acks) = unbounded_channel();
-        let line = Self {
-            messages: send_message,
-            acks,
-        };
-        let worker = WorkersEnd {
-            messages,
-            acks: send_ack,
-        };
-        (line, worker)
-    }
-
-    /// How long it took.
-    async fn send(&mut self, message: Envelope) -> Result<Duration> {
-        let sent = Instant::now();
-        self.messages.send(message)?;
-        let ack = tokio::time::timeout(Duration::from_secs(10), self.acks.recv()).await;
-        let acked = ack?.ok_or("the consumer ended")?;
-        Ok(acked - sent)
-    }
-}
-
 /// The loop written by hand, with the pool for each message.
 fn run_by_hand(pool: &PgPool, mut end: WorkersEnd) -> JoinHandle<Result<()>> {
     let pool = pool.clone();
@@ -189,125 +121,4 @@ fn run_by_hand(pool: &PgPool, mut end: WorkersEnd) -> JoinHandle<Result<()>> {
         }
         Ok(())
     })
-}
-
-/// The line as a source. It can be opened once.
-struct OneByOne {
-    messages: Mutex<Option<UnboundedReceiver<Envelope>>>,
-    acks: UnboundedSender<Instant>,
-}
-
-impl OneByOne {
-    fn of(end: WorkersEnd) -> Self {
-        Self {
-            messages: Mutex::new(Some(end.messages)),
-            acks: end.acks,
-        }
-    }
-}
-
-#[async_trait]
-impl Source for OneByOne {
-    fn system(&self) -> &'static str {
-        "memory"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
-    }
-
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
-    }
-
-    async fn open(&self, _prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {
-        let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
-        let messages = messages.take();
-        Ok(Assignment {
-            deliveries: Box::new(Arriving(
-                messages.ok_or_else(|| SourceError::new("it was open already"))?,
-            )),
-            settle: Arc::new(AckTimes(self.acks.clone())),
-        })
-    }
-}
-
-struct Arriving(UnboundedReceiver<Envelope>);
-
-#[async_trait]
-impl Deliveries for Arriving {
-    async fn next(&mut self) -> std::result::Result<Option<Delivery>, SourceError> {
-        let message = self.0.recv().await;
-        let message = message.ok_or_else(|| SourceError::new("nothing more is sent"))?;
-        Ok(Some(Delivery::new(message, SettleToken::new(0))))
-    }
-}
-
-struct AckTimes(UnboundedSender<Instant>);
-
-#[async_trait]
-impl Settle for AckTimes {
-    async fn settle(
-        &self,
-        verdicts: Vec<(SettleToken, Verdict)>,
-    ) -> Vec<std::result::Result<(), SettleError>> {
-        for (_, verdict) in &verdicts {
-            // Anything else keeps the ack from coming, which is then the error.
-            if *verdict == Verdict::Ack {
-                let _ = self.0.send(Instant::now());
-            }
-        }
-        verdicts.iter().map(|_| Ok(())).collect()
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "### {}\n", self.title)?;
-        writeln!(
-            f,
-            "| variant | messages | p50 us | p50 to by hand, min / median / max | p99 us | p99 to by hand, min / median / max |"
-        )?;
-        writeln!(f, "|---|---|---|---|---|---|")?;
-        for (index, name) in ["by hand, pool", "framework"].into_iter().enumerate() {
-            let of = |hundredths| {
-                Spread::of(
-                    self.rounds
-                        .iter()
-                        .map(|round| round[index].percentile(hundredths)),
-                )
-            };
-            let ratio = |hundredths| {
-                Spread::of(self.rounds.iter().map(|round| {
-                    round[index].percentile(hundredths) / round[0].percentile(hundredths)
-                }))
-            };
-            writeln!(
-                f,
-                "| {name} | {} | {:.0} | {} | {:.0} | {} |",
-                self.rounds
-                    .iter()
-                    .map(|round| round[index].0.len())
-                    .sum::<usize>(),
-                of(50).median,
-                ratio(50),
-                of(99).median,
-                ratio(99),
-            )?;
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_percentile_is_one_of_the_values() {
-        let latencies = Latencies::of((1..=200).rev().map(f64::from).collect());
-        assert_eq!(latencies.percentile(50), 100.0);
-        assert_eq!(latencies.percentile(99), 198.0);
-        assert_eq!(Latencies::of(vec![7.0]).percentile(99), 7.0);
-    }
 }

@@ -10,6 +10,8 @@ mod database;
 mod document;
 mod framework;
 mod idle;
+mod latencies;
+mod line;
 mod messages;
 mod network;
 mod options;
@@ -19,6 +21,7 @@ mod progress;
 mod results;
 mod sqlite;
 mod stopwatch;
+mod stored;
 mod variant;
 mod workload;
 
@@ -27,6 +30,7 @@ use std::process::ExitCode;
 use database::{Database, Path};
 use document::Document;
 use options::{Options, Part};
+use stored::{backlog, end_to_end, wake_up};
 use workload::Work;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -40,7 +44,11 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match bench(&options).await {
+    let ended = match std::env::var(wake_up::WORK_FOR) {
+        Ok(url) => wake_up::work_for(&url).await,
+        Err(_) => bench(&options).await,
+    };
+    match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error}");
@@ -115,8 +123,24 @@ async fn bench(options: &Options) -> Result<()> {
         document.table(&brokers::table::<brokers::Nats>(&mut database, options).await?);
         document.table(&brokers::lag(&mut database, options.rounds).await?);
     }
+    if options.has(Part::Stored) {
+        document.section("Stored, then processed", end_to_end::ABOUT);
+        for path in &paths {
+            document.table(&end_to_end::table(&mut database, options, *path).await?);
+        }
+        document.section("From stored to handler", wake_up::ABOUT);
+        for path in &paths {
+            document.table(&wake_up::table(&mut database, options, *path).await?);
+        }
+    }
+    if options.has(Part::Backlog) {
+        document.section("Behind a backlog", backlog::ABOUT);
+        for shape in [backlog::Shape::Even, backlog::Shape::Skewed] {
+            document.table(&backlog::table(&mut database, options, shape).await?);
+        }
+    }
     if options.write_docs {
-        document.write()?;
+        document.write(options.has_all_parts())?;
     }
     Ok(())
 }

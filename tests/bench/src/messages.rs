@@ -53,7 +53,7 @@ pub(crate) async fn duplicates(
         path: Path::Direct,
         concurrency: 1,
     };
-    let setting = first.setting(database, &work).await?;
+    let setting = first.setting(database, &work, 1).await?;
     in_time(framework::preloaded(&setting, Mode::Batches)).await?;
     setting.pool.close().await;
 
@@ -65,7 +65,7 @@ pub(crate) async fn duplicates(
     Table::of(title, options.rounds, &variants, async |variant| {
         database.checkpoint().await?;
         work.rewind();
-        let setting = place.setting(database, &work).await?;
+        let setting = place.setting(database, &work, 1).await?;
         let taken = in_time(variant.run(&setting)).await?;
         setting.pool.close().await;
         database.check(messages).await?;
@@ -82,14 +82,20 @@ fn named(variants: &[Variant]) -> Vec<(Variant, &'static str)> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
-    path: Path,
-    concurrency: usize,
+pub(crate) struct Place {
+    pub(crate) path: Path,
+    pub(crate) concurrency: usize,
 }
 
 impl Place {
-    async fn setting(self, database: &Database, work: &Arc<Work>) -> Result<Setting> {
-        let connections = u32::try_from(self.concurrency)? + 1;
+    /// Its pool has `more` connections than there are workers.
+    pub(crate) async fn setting(
+        self,
+        database: &Database,
+        work: &Arc<Work>,
+        more: usize,
+    ) -> Result<Setting> {
+        let connections = u32::try_from(self.concurrency + more)?;
         Ok(Setting {
             pool: database.pool(self.path, connections).await?,
             place: database.place(self.path),
@@ -107,7 +113,7 @@ impl Place {
         messages: usize,
     ) -> Result<Taken> {
         database.empty().await?;
-        let setting = self.setting(database, &Work::of(messages)?).await?;
+        let setting = self.setting(database, &Work::of(messages)?, 1).await?;
         let taken = in_time(variant.run(&setting)).await?;
         setting.pool.close().await;
         database.check(taken.messages).await?;
@@ -115,7 +121,7 @@ impl Place {
     }
 
     /// How many messages the base does in that time; also warms everything up.
-    async fn calibrated(self, database: &mut Database, seconds: f64) -> Result<usize> {
+    pub(crate) async fn calibrated(self, database: &mut Database, seconds: f64) -> Result<usize> {
         let mut messages = 100 * self.concurrency;
         for _ in 0..2 {
             let taken = self.run(database, Variant::Pooled, messages).await?;

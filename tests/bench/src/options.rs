@@ -14,15 +14,19 @@ pub(crate) enum Part {
     Sqlite,
     Idle,
     Brokers,
+    Stored,
+    Backlog,
 }
 
 impl Part {
-    const ALL: [(&'static str, Self); 5] = [
+    const ALL: [(&'static str, Self); 7] = [
         ("messages", Self::Messages),
         ("duplicates", Self::Duplicates),
         ("sqlite", Self::Sqlite),
         ("idle", Self::Idle),
         ("brokers", Self::Brokers),
+        ("stored", Self::Stored),
+        ("backlog", Self::Backlog),
     ];
 
     fn named(name: &str) -> Result<Self, String> {
@@ -108,6 +112,10 @@ impl Options {
         } else {
             first
         }
+    }
+
+    pub(crate) fn has_all_parts(&self) -> bool {
+        Part::ALL.iter().all(|(_, part)| self.has(*part))
     }
 
     pub(crate) fn has(&self, part: Part) -> bool {

@@ -126,7 +126,7 @@ pub(crate) fn time_of_ended_programs() -> Result<Duration> {
 }
 
 /// The time of a process and of all of its children: the server's processes, one per connection.
-fn family_time(head: Pid) -> Result<Duration> {
+pub(crate) fn family_time(head: Pid) -> Result<Duration> {
     let mut ticks = 0;
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;

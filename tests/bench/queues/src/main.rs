@@ -1,0 +1,22 @@
+//! One run of one job queue, for the benchmark that starts this program.
+//!
+//! It reads a [`Run`] as JSON, makes the queue's tables anew, and prints `started` before the first job is added and
+//! `done` when the last effect is committed. The benchmark takes the time between the two, and checks the effects.
+
+mod on_apalis;
+mod on_graphile;
+mod on_sqlxmq;
+mod run;
+
+use run::{Result, Run};
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let run: &Run = Box::leak(serde_json::from_reader(std::io::stdin().lock())?);
+    match run.queue.as_str() {
+        "apalis-postgres" => on_apalis::measure(run).await,
+        "graphile_worker" => on_graphile::measure(run).await,
+        "sqlxmq" => on_sqlxmq::measure(run).await,
+        other => Err(format!("there is no queue `{other}`").into()),
+    }
+}

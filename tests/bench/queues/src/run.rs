@@ -1,0 +1,119 @@
+//! What is the same for every queue: the jobs, their business, the pool, and when a run starts and ends.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// How many jobs are added, and fetched, with one statement.
+pub const TOGETHER: usize = 100;
+
+/// Time for a worker to register and to listen, which is not counted.
+const SETTLING: Duration = Duration::from_millis(100);
+
+/// Time for the benchmark to read the processor time of the connections, and to end this process.
+const LINGERING: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Deserialize)]
+pub struct Run {
+    pub queue: String,
+    pub url: String,
+    pub concurrency: usize,
+    /// Whether the handler claims the message first, as the loop written by hand does.
+    pub claims: bool,
+    jobs: Vec<Job>,
+    #[serde(skip)]
+    committed: AtomicUsize,
+    #[serde(skip)]
+    done: Notify,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Job {
+    pub id: String,
+    pub order: OrderPlaced,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OrderPlaced {
+    pub account: i64,
+    pub amount: i64,
+    note: String,
+}
+
+impl Run {
+    /// Adds all jobs while `worker` runs, and waits for their effects.
+    pub async fn feed(
+        &self,
+        worker: impl Future<Output = impl std::fmt::Debug>,
+        mut add: impl AsyncFnMut(&[Job]) -> Result<()>,
+    ) -> Result<()> {
+        let feeding = async {
+            tokio::time::sleep(SETTLING).await;
+            println!("started");
+            for jobs in self.jobs.chunks(TOGETHER) {
+                add(jobs).await?;
+            }
+            self.done.notified().await;
+            println!("done");
+            tokio::time::sleep(LINGERING).await;
+            Ok(())
+        };
+        tokio::select! {
+            fed = feeding => fed,
+            ended = worker => Err(format!("the worker ended: {ended:?}").into()),
+        }
+    }
+
+    pub fn count_commit(&self) {
+        if self.committed.fetch_add(1, Ordering::Relaxed) + 1 == self.jobs.len() {
+            self.done.notify_one();
+        }
+    }
+}
+
+/// An open pool of that version of sqlx, which never makes a queue wait: no ping before a connection is used, and a
+/// second connection for each handler while its first is being returned.
+macro_rules! pool {
+    ($sqlx:ident, $run:expr, $url:expr) => {{
+        let connections = 2 * u32::try_from($run.concurrency)? + 4;
+        $sqlx::postgres::PgPoolOptions::new()
+            .min_connections(connections)
+            .max_connections(connections)
+            .test_before_acquire(false)
+            .connect($url)
+            .await?
+    }};
+}
+pub(crate) use pool;
+
+/// A transaction of that version of sqlx with the business of one job, still to be committed.
+macro_rules! booked {
+    ($sqlx:ident, $run:expr, $pool:expr, $job:expr) => {{
+        let mut tx = $pool.begin().await?;
+        let claim = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ($1, 'bench') \
+                     ON CONFLICT DO NOTHING";
+        let is_new = !$run.claims || {
+            let claimed = $sqlx::query(claim).bind(&$job.id).execute(&mut *tx).await?;
+            claimed.rows_affected() == 1
+        };
+        if is_new {
+            $sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ($1, $2, $3)")
+                .bind($job.order.account)
+                .bind($job.order.amount)
+                .bind(&$job.id)
+                .execute(&mut *tx)
+                .await?;
+            $sqlx::query("UPDATE accounts SET balance = balance + $1 WHERE id = $2")
+                .bind($job.order.amount)
+                .bind($job.order.account)
+                .execute(&mut *tx)
+                .await?;
+        }
+        tx
+    }};
+}
+pub(crate) use booked;

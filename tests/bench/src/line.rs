@@ -1,0 +1,121 @@
+//! A source that is given one message at a time, and tells when it was acked.
+
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use inbox_runtime::{
+    Assignment, Capabilities, Deliveries, Delivery, Envelope, IdSource, Settle, SettleError,
+    SettleToken, Source, SourceError, Verdict,
+};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::Result;
+
+/// A way for messages, and the times of their acks.
+pub(crate) struct Line {
+    messages: UnboundedSender<Envelope>,
+    acks: UnboundedReceiver<Instant>,
+}
+
+/// The other end of it.
+pub(crate) struct WorkersEnd {
+    pub(crate) messages: UnboundedReceiver<Envelope>,
+    pub(crate) acks: UnboundedSender<Instant>,
+}
+
+impl Line {
+    pub(crate) fn new() -> (Self, WorkersEnd) {
+        let (send_message, messages) = unbounded_channel();
+        let (send_ack, acks) = unbounded_channel();
+        let line = Self {
+            messages: send_message,
+            acks,
+        };
+        let worker = WorkersEnd {
+            messages,
+            acks: send_ack,
+        };
+        (line, worker)
+    }
+
+    /// How long it took.
+    pub(crate) async fn send(&mut self, message: Envelope) -> Result<Duration> {
+        let sent = Instant::now();
+        self.messages.send(message)?;
+        let ack = tokio::time::timeout(Duration::from_secs(10), self.acks.recv()).await;
+        let acked = ack?.ok_or("the consumer ended")?;
+        Ok(acked - sent)
+    }
+}
+
+/// The line as a source. It can be opened once.
+pub(crate) struct OneByOne {
+    messages: Mutex<Option<UnboundedReceiver<Envelope>>>,
+    acks: UnboundedSender<Instant>,
+}
+
+impl OneByOne {
+    pub(crate) fn of(end: WorkersEnd) -> Self {
+        Self {
+            messages: Mutex::new(Some(end.messages)),
+            acks: end.acks,
+        }
+    }
+}
+
+#[async_trait]
+impl Source for OneByOne {
+    fn system(&self) -> &'static str {
+        "memory"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new()
+    }
+
+    fn id_sources(&self) -> Vec<IdSource> {
+        vec![IdSource::Property]
+    }
+
+    async fn open(&self, _prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {
+        let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let messages = messages.take();
+        Ok(Assignment {
+            deliveries: Box::new(Arriving(
+                messages.ok_or_else(|| SourceError::new("it was open already"))?,
+            )),
+            settle: Arc::new(AckTimes(self.acks.clone())),
+        })
+    }
+}
+
+struct Arriving(UnboundedReceiver<Envelope>);
+
+#[async_trait]
+impl Deliveries for Arriving {
+    async fn next(&mut self) -> std::result::Result<Option<Delivery>, SourceError> {
+        let message = self.0.recv().await;
+        let message = message.ok_or_else(|| SourceError::new("nothing more is sent"))?;
+        Ok(Some(Delivery::new(message, SettleToken::new(0))))
+    }
+}
+
+struct AckTimes(UnboundedSender<Instant>);
+
+#[async_trait]
+impl Settle for AckTimes {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Verdict)>,
+    ) -> Vec<std::result::Result<(), SettleError>> {
+        for (_, verdict) in &verdicts {
+            // Anything else keeps the ack from coming, which is then the error.
+            if *verdict == Verdict::Ack {
+                let _ = self.0.send(Instant::now());
+            }
+        }
+        verdicts.iter().map(|_| Ok(())).collect()
+    }
+}

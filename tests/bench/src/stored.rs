@@ -1,0 +1,8 @@
+//! Stored handlers: beside job queues, when idle, and behind a large backlog.
+
+pub(crate) mod backlog;
+pub(crate) mod end_to_end;
+mod handlers;
+mod plans;
+mod queues;
+pub(crate) mod wake_up;

@@ -1,0 +1,99 @@
+//! Receive, store, process: stored handlers beside the loop written by hand and beside job queues.
+
+use inbox_runtime::Inbox;
+
+use super::handlers::{self, MORE_CONNECTIONS, PREFETCH_PER_WORKER};
+use super::queues;
+use crate::database::{Database, Path};
+use crate::messages::{Place, in_time};
+use crate::options::Options;
+use crate::preloaded::Preloaded;
+use crate::results::Table;
+use crate::stopwatch::Taken;
+use crate::variant::Setting;
+use crate::workload::Work;
+use crate::{Result, by_hand, framework};
+
+pub(crate) const ABOUT: &str = "\
+From the first message received until the last effect is committed; storing and processing overlap. The loop by hand \
+stores nothing. The framework has its defaults, with which ordered messages share transactions.
+
+The job queues (apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq 0.6.0; see `tests/bench/queues`) run as many \
+handlers at once and are tuned: one task adds 100 jobs with each statement, without a key against duplicates (sqlxmq: \
+through its SQL function, as its Rust API adds one at a time); they fetch 100 at once; their pools have connections to \
+spare and do not ping before use. apalis and graphile_worker complete jobs in batches, after the handler's commit, and \
+the last completions are not waited for. So as they are, all three repeat the effect of a message that is delivered \
+twice, and these two also after a crash. With a claim, the handler is the loop by hand, and the promise that of the \
+framework.";
+
+#[derive(Debug, Clone, Copy)]
+enum Variant {
+    ByHand,
+    Queue(&'static str),
+    ClaimingQueue(&'static str),
+    Stored,
+    InOrder,
+    Batches,
+}
+
+#[rustfmt::skip]
+const VARIANTS: [(Variant, &str); 10] = [
+    (Variant::ByHand, "by hand, pool"),
+    (Variant::Queue("apalis-postgres"), "apalis-postgres, at least once"),
+    (Variant::Queue("graphile_worker"), "graphile_worker, at least once"),
+    (Variant::Queue("sqlxmq"), "sqlxmq, at least once"),
+    (Variant::ClaimingQueue("apalis-postgres"), "apalis-postgres, with a claim"),
+    (Variant::ClaimingQueue("graphile_worker"), "graphile_worker, with a claim"),
+    (Variant::ClaimingQueue("sqlxmq"), "sqlxmq, with a claim"),
+    (Variant::Stored, "framework, stored, one message per transaction"),
+    (Variant::InOrder, "framework, stored, ordered by account"),
+    (Variant::Batches, "framework, stored, batch handler, 100"),
+];
+
+impl Variant {
+    async fn run(self, setting: &Setting) -> Result<Taken> {
+        let builder = Inbox::builder(setting.pool.clone())
+            .source("orders", Preloaded::new(&setting.work))
+            .concurrency(setting.concurrency);
+        let builder = match self {
+            Self::ByHand => return by_hand::pooled(setting).await,
+            Self::Queue(name) => return queues::run(setting, name, false).await,
+            Self::ClaimingQueue(name) => return queues::run(setting, name, true).await,
+            Self::Stored => builder
+                .register(handlers::charge::handler())
+                .messages_per_transaction(1)
+                .prefetch(PREFETCH_PER_WORKER * setting.concurrency),
+            Self::InOrder => builder.register(handlers::charge_in_order::handler()),
+            Self::Batches => builder.register(handlers::post::handler()),
+        };
+        let inbox = builder.build().await?;
+        let done = handlers::processed(inbox.monitor(), setting.work.count());
+        framework::run(inbox, &setting.work, Some(setting.server), done).await
+    }
+}
+
+pub(crate) async fn table(database: &mut Database, options: &Options, path: Path) -> Result<Table> {
+    let concurrency = options.main_concurrency();
+    let place = Place { path, concurrency };
+    let messages = place.calibrated(database, options.seconds).await?;
+    let title = format!("Stored, {}, concurrency {concurrency}", path.name());
+    Table::of(title, options.rounds, &VARIANTS, async |variant| {
+        let (messages, claims) = match variant {
+            Variant::Batches => (4 * messages, 4 * messages),
+            Variant::Queue(_) => (messages, 0),
+            _ => (messages, messages),
+        };
+        // The base has the pool that it has in every other table.
+        let more = match variant {
+            Variant::ByHand => 1,
+            _ => MORE_CONNECTIONS,
+        };
+        database.empty().await?;
+        let setting = place.setting(database, &Work::of(messages)?, more).await?;
+        let taken = in_time(variant.run(&setting)).await?;
+        setting.pool.close().await;
+        database.check_with_claims(messages, claims).await?;
+        Ok(taken)
+    })
+    .await
+}

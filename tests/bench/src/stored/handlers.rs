@@ -1,0 +1,45 @@
+//! The business of every other variant, in stored handlers.
+
+use std::time::Duration;
+
+use inbox_runtime::{Batch, HandlerError, MessageId, Monitor, Tx, inbox_handler};
+use sqlx::Postgres;
+
+use crate::framework;
+use crate::workload::OrderPlaced;
+
+/// What an inbox with stored handlers needs beside a connection for each worker.
+pub(super) const MORE_CONNECTIONS: usize = 3;
+
+/// The default, which `messages_per_transaction(1)` would lower.
+pub(super) const PREFETCH_PER_WORKER: usize = 2 * framework::SHARED;
+
+#[inbox_handler(consumer = "bench", mode = "stored")]
+pub(super) async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    framework::charge(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "bench", mode = "stored", order_by = "payload:/account")]
+pub(super) async fn charge_in_order(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    framework::charge(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "bench", mode = "stored", batch(max = 100))]
+pub(super) async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    framework::post(orders, tx).await
+}
+
+/// Waits until so many effects are committed: the ack of a stored message does not tell.
+pub(super) async fn processed(monitor: Monitor, messages: usize) {
+    while monitor.total().processed < messages as u64 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}

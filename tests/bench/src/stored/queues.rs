@@ -1,0 +1,54 @@
+//! Starts and times the program in `queues/`, which runs a job queue.
+
+use std::process::Stdio;
+
+use serde_json::json;
+use sqlx::ConnectOptions as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
+
+use crate::Result;
+use crate::stopwatch::{Pid, Stopwatch, Taken, family_time};
+use crate::variant::Setting;
+use crate::workload::read;
+
+/// With `claims`, the queue's handler claims each message first.
+pub(super) async fn run(setting: &Setting, queue: &str, claims: bool) -> Result<Taken> {
+    let program = std::env::var("INBOX_BENCH_QUEUES")
+        .map_err(|_| "INBOX_BENCH_QUEUES is not set: run `tests/bench/run`")?;
+    let messages = setting.work.messages().iter();
+    let jobs = messages
+        .map(|message| read(message).map(|(id, order)| json!({ "id": id, "order": order })))
+        .collect::<Result<Vec<_>>>()?;
+    let run = json!({
+        "queue": queue,
+        "url": setting.place.to_url_lossy().as_str(),
+        "concurrency": setting.concurrency,
+        "claims": claims,
+        "jobs": jobs,
+    });
+    let mut process = Command::new(&program)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| format!("{program}: {error}"))?;
+    let client = Pid(process.id().ok_or("it has ended")?);
+    let mut input = process.stdin.take().ok_or("it has no input")?;
+    input.write_all(&serde_json::to_vec(&run)?).await?;
+    drop(input);
+    let mut lines = BufReader::new(process.stdout.take().ok_or("it has no output")?).lines();
+
+    lines.next_line().await?.ok_or("it did not start")?;
+    let stopwatch = Stopwatch::start(Some(setting.server))?;
+    let before = family_time(client)?;
+    lines.next_line().await?.ok_or("it did not finish")?;
+    let taken = stopwatch.stop(setting.work.count())?;
+    let client = family_time(client)?.saturating_sub(before);
+    process.kill().await?;
+    Ok(Taken {
+        client,
+        allocations: None,
+        ..taken
+    })
+}

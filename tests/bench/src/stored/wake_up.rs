@@ -1,0 +1,256 @@
+//! How long a single stored message waits for its handler while the workers are idle.
+
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_runtime::testing::Step;
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, MessageId, State, Stopped, Tx, inbox_handler};
+use rustix::time::{ClockId, clock_gettime};
+use sqlx::{ConnectOptions as _, PgPool, Postgres};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
+
+use crate::database::{Database, Path};
+use crate::latencies::{Latencies, Table};
+use crate::line::{Line, OneByOne};
+use crate::messages::in_time;
+use crate::options::Options;
+use crate::workload::{OrderPlaced, Work, book};
+use crate::{Result, progress};
+
+pub(crate) const ABOUT: &str = "\
+One message at a time, 5 ms apart, in turn to three inboxes with idle workers, until the first line of the handler. \
+Stored: the commit of the receipt was answered. The other process has no source and uses `listen_notify()`; it gets \
+the messages because the only worker of the process that stores them is occupied.";
+
+/// With a database's URL in this variable, the program is the other process.
+pub(crate) const WORK_FOR: &str = "INBOX_BENCH_WORK_FOR";
+
+const PAUSE: Duration = Duration::from_millis(5);
+const CONNECTIONS: u32 = 10;
+/// The first ones find nothing prepared yet.
+const WARM_UP: usize = 40;
+
+/// Microseconds on a clock that all processes share.
+fn now() -> f64 {
+    let time = clock_gettime(ClockId::Monotonic);
+    time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
+}
+
+/// Where handlers tell when they started.
+type Starts = UnboundedSender<f64>;
+
+#[inbox_handler(consumer = "inline")]
+async fn at_once(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    starts: State<Starts>,
+) -> Result<()> {
+    let started = now();
+    book!(order, id.as_str(), tx);
+    Ok(starts.0.send(started)?)
+}
+
+#[inbox_handler(consumer = "here", mode = "stored")]
+async fn here(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    starts: State<Starts>,
+) -> Result<()> {
+    at_once(order, tx, id, starts).await
+}
+
+#[inbox_handler(consumer = "elsewhere", mode = "stored")]
+async fn elsewhere(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    starts: State<Starts>,
+) -> Result<()> {
+    at_once(order, tx, id, starts).await
+}
+
+/// Keeps its worker until the round is over.
+#[inbox_handler(consumer = "elsewhere", mode = "stored", timeout = "2m")]
+async fn occupy(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    starts: State<Starts>,
+    over: State<Arc<Notify>>,
+) -> Result<()> {
+    starts.0.send(now())?;
+    over.0.notified().await;
+    book!(order, id.as_str(), tx);
+    Ok(())
+}
+
+pub(crate) async fn table(
+    database: &mut Database,
+    options: &Options,
+    path: Path,
+) -> Result<Table<4>> {
+    let title = format!("Until the handler, {}", path.name());
+    progress::tell(format_args!("{title}"));
+    let messages = if options.quick { 100 } else { 300 };
+    let mut rounds = Vec::new();
+    for _ in 0..options.rounds {
+        rounds.push(in_time(round(database, path, messages)).await?);
+    }
+    Ok(Table {
+        title,
+        base: "inline",
+        names: [
+            "inline, from delivery",
+            "from stored, same process",
+            "from stored, another process",
+            "from delivery, same process",
+        ],
+        rounds,
+    })
+}
+
+async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[Latencies; 4]> {
+    database.empty().await?;
+    let work = Work::of(3 * (messages + WARM_UP) + 1)?;
+    let over = Arc::new(Notify::new());
+    let builder = async || database.pool(path, CONNECTIONS).await.map(Inbox::builder);
+    let mut inline = Timed::start(builder().await?.register(at_once::handler())).await?;
+    let mut same = Timed::start(builder().await?.register(here::handler())).await?;
+    let occupied = builder()
+        .await?
+        .register(occupy::handler())
+        .state(Arc::clone(&over))
+        .concurrency(1)
+        .listen_notify();
+    let mut other = Timed::start(occupied).await?;
+    other
+        .send(work.take().ok_or("there is no message")?)
+        .await?;
+    let mut process;
+    (process, other.starts) = other_process(database.place(path).to_url_lossy().as_str())?;
+
+    let mut times = Vec::new();
+    while let [first, second, third] = work.take_together(3) {
+        let inline = inline.send(first).await?;
+        let same = same.send(second).await?;
+        let other = other.send(third).await?;
+        times.push([
+            inline.since_delivery,
+            same.since_stored,
+            other.since_stored,
+            same.since_delivery,
+        ]);
+    }
+    // Waiting closes its input.
+    process.wait().await?;
+    over.notify_one();
+    for inbox in [inline, same, other] {
+        drop(inbox.stop);
+        inbox.running.await?;
+    }
+    database.check(work.count()).await?;
+    Ok(std::array::from_fn(|variant| {
+        Latencies::of(times[WARM_UP..].iter().map(|all| all[variant]).collect())
+    }))
+}
+
+/// A running inbox that tells when a message was stored, and when its handler started.
+struct Timed {
+    line: Line,
+    stores: UnboundedReceiver<f64>,
+    starts: UnboundedReceiver<f64>,
+    stop: oneshot::Sender<()>,
+    running: JoinHandle<Stopped>,
+}
+
+/// Microseconds until the handler started.
+struct Waited {
+    since_delivery: f64,
+    /// Not a number for an inline handler.
+    since_stored: f64,
+}
+
+impl Timed {
+    async fn start(builder: InboxBuilder<Postgres>) -> Result<Self> {
+        let (line, end) = Line::new();
+        let (stored, stores) = unbounded_channel();
+        let (started, starts) = unbounded_channel();
+        let inbox = builder
+            .source("orders", OneByOne::of(end))
+            .state(started)
+            .on_step(move |step, _| {
+                if step == Step::AfterStore {
+                    let _ = stored.send(now());
+                }
+            })
+            .build()
+            .await?;
+        let (stop, stopped) = oneshot::channel();
+        let running = tokio::spawn(inbox.run_until(async {
+            let _ = stopped.await;
+        }));
+        Ok(Self {
+            line,
+            stores,
+            starts,
+            stop,
+            running,
+        })
+    }
+
+    async fn send(&mut self, message: &Envelope) -> Result<Waited> {
+        tokio::time::sleep(PAUSE).await;
+        let delivered = now();
+        self.line.send(message.clone()).await?;
+        let started = self.starts.recv().await.ok_or("the inbox ended")?;
+        Ok(Waited {
+            since_delivery: started - delivered,
+            since_stored: started - self.stores.try_recv().unwrap_or(f64::NAN),
+        })
+    }
+}
+
+/// Starts it, and passes on when its handlers started.
+fn other_process(url: &str) -> Result<(Child, UnboundedReceiver<f64>)> {
+    let mut process = Command::new(std::env::current_exe()?)
+        .env(WORK_FOR, url)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut lines = BufReader::new(process.stdout.take().ok_or("it has no output")?).lines();
+    let (started, starts) = unbounded_channel();
+    tokio::spawn(async move {
+        while let Some(line) = lines.next_line().await? {
+            started.send(line.parse()?)?;
+        }
+        Result::Ok(())
+    });
+    Ok((process, starts))
+}
+
+/// The other process: prints when each handler started, until its input is closed.
+pub(crate) async fn work_for(url: &str) -> Result<()> {
+    let (started, mut starts) = unbounded_channel::<f64>();
+    let inbox = Inbox::builder(PgPool::connect(url).await?)
+        .register(elsewhere::handler())
+        .state(started)
+        .listen_notify()
+        .build()
+        .await?;
+    tokio::spawn(async move {
+        while let Some(time) = starts.recv().await {
+            println!("{time}");
+        }
+    });
+    let closed = tokio::task::spawn_blocking(|| std::io::stdin().lines().count());
+    inbox.run_until(async { drop(closed.await) }).await;
+    Ok(())
+}
