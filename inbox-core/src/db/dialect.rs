@@ -16,6 +16,9 @@ pub trait Dialect: Driver {
     /// The function that returns the larger of two numbers.
     const GREATEST: &str = "GREATEST";
 
+    /// What makes the rest of a transaction walk indexes in their order, whatever the statistics say.
+    const BY_INDEX: &[&str] = &[];
+
     /// What locks the rows of a SELECT.
     const FOR_UPDATE: &str = "FOR UPDATE";
 

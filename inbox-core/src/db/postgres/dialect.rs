@@ -36,6 +36,12 @@ impl Dialect for Postgres {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "now()";
+    const BY_INDEX: &[&str] = &[
+        "SET LOCAL enable_seqscan = off",
+        "SET LOCAL enable_bitmapscan = off",
+        "SET LOCAL enable_sort = off",
+        "SET LOCAL jit = off",
+    ];
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables

@@ -9,19 +9,14 @@ use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
-use crate::db::dialect::Hex;
+use crate::db::dialect::{Dialect as _, Hex};
 use crate::db::driver::{Answers, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, first_in_line};
 use crate::db::stored::{LeaseTerms, LeasedMessage, StoredRows};
 
-const LEASE_SETTINGS: [&str; 7] = [
-    // The statistics of a queue are always stale, so the plan must not depend on them.
-    "SET LOCAL enable_seqscan = off",
-    "SET LOCAL enable_bitmapscan = off",
-    "SET LOCAL enable_sort = off",
-    "SET LOCAL jit = off",
+const LEASE_SETTINGS: [&str; 3] = [
     "SET LOCAL plan_cache_mode = force_generic_plan",
     // If a crash takes the lease back, its token fits nothing any more.
     "SET LOCAL synchronous_commit = off",
@@ -39,6 +34,8 @@ impl Leasing for Postgres {
         let (most, duration) = (terms.most, terms.duration.as_micros());
         let mut pipeline = between_transactions(conn, statements, state)?;
         push_begin(&mut pipeline, terms.begin, statements.worker_settings);
+        // The statistics of a queue are always stale, so the plan must not depend on them.
+        pipeline.extend(Self::BY_INDEX.iter().copied());
         pipeline.extend(LEASE_SETTINGS);
         pipeline.execute(
             Prepared::Lease,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::order::Aggregate;
 use super::rows::{AT_ONCE, StoredRows, has_id};
 use crate::db::dialect::{Dialect, list};
-use crate::db::driver::{Query, Row};
+use crate::db::driver::{Query, Row, run};
 use crate::db::session::Sessions;
 use crate::message::{Envelope, InvalidDocument};
 
@@ -302,6 +302,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// their old places among those that are due. One process does this at a time.
     pub async fn reap(&mut self) -> sqlx::Result<usize> {
         self.lock("reaper").await?;
+        // Without statistics, nearly every row is taken for leased.
+        if !Db::BY_INDEX.is_empty() {
+            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
+        }
         let stale = format!(
             "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {AT_ONCE} {}",
             is_due::<Db>(),
