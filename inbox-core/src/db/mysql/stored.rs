@@ -1,11 +1,37 @@
-//! Stored messages on MariaDB and MySQL: the shared SQL does it all.
+//! Stored messages on MariaDB and MySQL: the shared SQL does all but the search for heads.
 
 use sqlx::MySql;
 
+use super::dialect::binary;
+use crate::db::driver::Answers;
+use crate::db::stored::StoredRows;
 use crate::db::stored::lease::Leasing;
 use crate::db::stored::notify::Notifying;
-use crate::db::stored::order::Advancing;
+use crate::db::stored::order::{Advancing, first_in_line};
 
 impl Leasing for MySql {}
-impl Advancing for MySql {}
 impl Notifying for MySql {}
+
+impl Advancing for MySql {
+    /// A statement for each key, because in a subquery MySQL would read the whole aggregate. As text, because MariaDB
+    /// reads all of its done rows when a prepared statement runs again.
+    async fn next_heads(
+        rows: &mut StoredRows<'_, Self>,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<Vec<i64>> {
+        // Well below the smallest usual `max_allowed_packet`.
+        const KEYS_AT_ONCE: usize = 256;
+        let (consumer, mut heads) = (binary(consumer), Vec::new());
+        for keys in keys.chunks(KEYS_AT_ONCE) {
+            let select = |key| first_in_line(rows.table, &consumer, &binary(key));
+            let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
+            for first in Answers::<Self>::to(rows.conn, selects).await.into_rows()? {
+                if first.text(1)? == "waiting" {
+                    heads.push(first.integer(0)?);
+                }
+            }
+        }
+        Ok(heads)
+    }
+}

@@ -57,7 +57,6 @@ pub trait Advancing: Dialect {
     ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send {
         async move {
             let mut heads = Vec::new();
-            // One by one: in a subquery MySQL would read the whole aggregate.
             for key in keys {
                 let select = Query::<Self>::new(first_in_line(rows.table, "$1", "$2"));
                 if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
