@@ -16,6 +16,9 @@ use crate::message::{Envelope, InvalidDocument};
 const RELEASED: &str =
     "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
 
+/// The assignment that gives a row its old place among those that are due.
+const OLD_PLACE: &str = "next_attempt_at = CASE WHEN stored_at < next_attempt_at THEN stored_at ELSE next_attempt_at END";
+
 /// What is leased, and for how long.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseTerms<'a> {
@@ -268,13 +271,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .map(drop)
     }
 
-    /// Ends leases: the messages are due again after `delay`.
-    pub async fn release(&mut self, leases: &[Lease], delay: Duration) -> sqlx::Result<()> {
-        let (now, due) = (
-            Db::CURRENT_TIME,
-            Db::now_plus(&delay.as_micros().to_string()),
-        );
-        let changes = format!("{RELEASED}, stored_at = {now}, next_attempt_at = {due}");
+    /// Ends leases: the messages are due again after `delay`, or get their old places.
+    pub async fn release(&mut self, leases: &[Lease], delay: Option<Duration>) -> sqlx::Result<()> {
+        let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
+            Some(due) => format!(
+                "{RELEASED}, stored_at = {}, next_attempt_at = {due}",
+                Db::CURRENT_TIME
+            ),
+            None => format!("{RELEASED}, {OLD_PLACE}"),
+        };
         self.update_unlocked(&changes, &are_held(leases))
             .await
             .map(drop)
@@ -312,10 +317,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             Db::SKIP_LOCKED,
         );
         let stale = has_id(self.ids(&stale).await?);
-        let changes = format!(
-            "{RELEASED}, lost_leases = lost_leases + 1, \
-             next_attempt_at = CASE WHEN stored_at < next_attempt_at THEN stored_at ELSE next_attempt_at END"
-        );
+        let changes = format!("{RELEASED}, lost_leases = lost_leases + 1, {OLD_PLACE}");
         self.update(&changes, &stale).await
     }
 }

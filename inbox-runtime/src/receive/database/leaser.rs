@@ -42,7 +42,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
 enum Write {
     MarkDone,
     Remove,
-    Release(Duration),
+    Release(Option<Duration>),
 }
 
 impl<Db: InboxDatabase> Leaser<Db> {
@@ -147,6 +147,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     async fn round(&mut self) -> sqlx::Result<()> {
+        self.leases.shed();
         for (row, verdict) in self.leases.take_verdicts() {
             self.note(&row, verdict);
         }
@@ -194,7 +195,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
 
     fn note(&mut self, row: &Stored, verdict: Verdict) {
         let write = match verdict {
-            Verdict::HandBack { delay } => Some(Write::Release(delay.unwrap_or_default())),
+            Verdict::HandBack { delay } => Some(Write::Release(delay)),
             _ if row.is_done.load(Relaxed) => None,
             // A dead letter has ended its lease already, and stays as it is.
             _ if row.is_kept => Some(Write::MarkDone),

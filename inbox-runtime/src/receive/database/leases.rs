@@ -1,6 +1,6 @@
 //! The leases that this process holds. Workers settle them here without waiting, and the leaser writes that down.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ pub(super) struct Leases<Db: InboxDatabase> {
 #[derive(Default)]
 struct State {
     /// By the numbers of their tokens. A row can be here twice: with a lease that was lost, and with a new one.
-    held: HashMap<u64, Held>,
+    held: BTreeMap<u64, Held>,
     last_token: u64,
     /// One for each lane.
     windows: Vec<Window>,
@@ -34,6 +34,8 @@ struct Held {
     row: Arc<Stored>,
     lane: usize,
     since: Instant,
+    /// Whether a worker has turned to it.
+    is_started: bool,
     is_lost: bool,
 }
 
@@ -74,6 +76,7 @@ impl<Db: InboxDatabase> Leases<Db> {
             row,
             lane,
             since: Instant::now(),
+            is_started: false,
             is_lost: false,
         };
         state.held.insert(state.last_token, held);
@@ -101,6 +104,25 @@ impl<Db: InboxDatabase> Leases<Db> {
     pub(super) fn keep_only(&self, rows: &[i64]) {
         for held in self.lock().held.values_mut() {
             held.is_lost |= !rows.contains(&held.row.lease.row);
+        }
+    }
+
+    /// Hands back what was leased while messages were fast and still waits, the newest first. Its jobs are void.
+    pub(super) fn shed(&self) {
+        let mut state = self.lock();
+        let waiting = state.held.iter().rev().filter(|(_, held)| !held.is_started);
+        let waiting: Vec<_> = waiting
+            .map(|(number, held)| (*number, held.lane, held.since))
+            .collect();
+        for (number, lane, since) in waiting {
+            if state.windows[lane].hoards(since.elapsed())
+                && let Some(held) = state.remove(&SettleToken::new(number))
+            {
+                state.windows[lane].close();
+                state
+                    .verdicts
+                    .push((held.row, Verdict::HandBack { delay: None }));
+            }
         }
     }
 
@@ -146,10 +168,10 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
 
     fn is_void(&self, token: &SettleToken) -> bool {
         let mut state = self.lock();
-        let is_lost = state
-            .held
-            .get(&token.number())
-            .is_none_or(|held| held.is_lost);
+        let is_lost = state.held.get_mut(&token.number()).is_none_or(|held| {
+            held.is_started = true;
+            held.is_lost
+        });
         // What is void is never settled.
         if is_lost && state.remove(token).is_some() {
             self.cx.backlog.news.notify_one();

@@ -33,8 +33,18 @@ impl Window {
         }
     }
 
+    /// Whether a message that has waited so long for a worker should be left to other processes.
+    pub(super) fn hoards(&self, waited: Duration) -> bool {
+        self.held > self.least && waited >= FAST * 4
+    }
+
     pub(super) const fn enter(&mut self) {
         self.held += 1;
+    }
+
+    /// Its messages have turned slow.
+    pub(super) const fn close(&mut self) {
+        self.size = self.least;
     }
 
     pub(super) fn leave(&mut self, took: Duration) {

@@ -118,3 +118,19 @@ async fn a_row_that_is_put_aside_for_ever_stops_no_poll_on_postgres() {
     scene.expect(&["a-1"]).await;
     running.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_whose_messages_turn_slow_leaves_the_rest_to_others() {
+    let scene = Scene::<Postgres>::new().await;
+    let ids = [ids(60, 1), (0..8).map(|n| format!("slow{n}")).collect()].concat();
+    scene.store(STORED, &ids).await;
+    let slow = scene.clerk.hold(|run| run.id.starts_with("slow"));
+    let first = start(scene.worker(STORED).lease(3 * SECOND)).await;
+    slow.until_it_has(4).await;
+    let second = start(scene.worker(STORED)).await;
+    slow.until_it_has(8).await;
+    drop(slow);
+    scene.expect(&ids).await;
+    first.stop().await;
+    second.stop().await;
+}
