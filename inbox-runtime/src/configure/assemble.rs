@@ -98,12 +98,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
         stop,
         cut_off: CancellationToken::new(),
     });
+    // Without a source nothing has checked its retention against a broker.
+    let purge = config.purge.filter(|_| !receivers.is_empty());
     Some(Inbox {
         cx,
         receivers,
         any_source,
         arrivals,
-        purge: config.purge,
+        purge,
     })
 }
 

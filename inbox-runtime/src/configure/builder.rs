@@ -280,8 +280,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how what is older than the [retention](Self::retention) is removed. Every process has the task for it, and
-    /// one at a time does the work. It takes a connection of the pool for each batch, if there is one to spare.
+    /// Sets how what is older than the [retention](Self::retention) is removed. Every process with a source has the
+    /// task for it, and one at a time does the work, by its own retention: give all on the same tables the same one.
+    /// It takes a connection of the pool for each batch, if there is one to spare.
     pub const fn purge(mut self, policy: PurgePolicy) -> Self {
         self.config.purge = Some(policy);
         self
