@@ -80,8 +80,13 @@ pub(crate) fn not_stored<Db: InboxDatabase>(
 ) -> Retry {
     job.counters().count(Event::NotStored);
     let error = FailureText::of_error(error);
-    cx.monitor
-        .report_fault(&format!("{what} failed"), error.as_str());
+    let (message_id, bytes) = (job.envelope.id.as_deref(), job.envelope.payload.len());
+    tracing::error_span!("inbox.store", source = job.route.source, message_id, bytes).in_scope(
+        || {
+            cx.monitor
+                .report_fault(&format!("{what} failed"), error.as_str())
+        },
+    );
     Retry::Infrastructure(None)
 }
 
