@@ -63,7 +63,7 @@
 //! # Rehearsal
 //!
 //! [`Inbox::rehearse`](crate::Inbox::rehearse) calls the registered handler with each selected message and rolls back;
-//! [`rehearse_dead`](crate::Inbox::rehearse_dead) does so with those that were given up.
+//! [`rehearse_dead`](crate::Inbox::rehearse_dead) does so with those that were stored and then given up.
 //!
 //! **Rehearse only a handler whose whole effect is in its transaction.** A mail is sent, a service is called, and what is
 //! written through another connection stays.
