@@ -77,7 +77,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         self.lock_order(&aggregate.consumer).await?;
         let head = format!("id = {} AND status = 'stopped'", aggregate.head);
         let is_skipped = self.update("status = 'dead'", &head).await? > 0;
-        self.advance_or_wait(&aggregate.consumer, &[&aggregate.ordering_key])
+        self.line_up(&aggregate.consumer, &[&aggregate.ordering_key])
             .await?;
         Ok(is_skipped)
     }
@@ -95,9 +95,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         // Asked first, because MySQL counts a row that an insert leaves alone as affected.
         let out_of_line = match self.lock_row(key).await? {
             None => None,
-            // It is the head, and stays so.
-            Some(row) if row.status == "stopped" => None,
-            Some(row) if matches!(&*row.status, "done" | "dead") => {
+            Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
                 row.ordering_key.map(|key| (row.id, key))
             }
             Some(_) => return Ok(false),
@@ -112,7 +110,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         if let Some((id, ordering_key)) = out_of_line {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;
-            self.advance_or_wait(consumer, &[&ordering_key]).await?;
+            self.line_up(consumer, &[&ordering_key]).await?;
         }
         Ok(is_queued)
     }
@@ -125,7 +123,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         {
             let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
             delete.integer(row.id).execute(self.conn).await?;
-            self.advance_or_wait(key.consumer, row.ordering_key.as_deref().as_slice())
+            self.line_up(key.consumer, row.ordering_key.as_deref().as_slice())
                 .await?;
         }
         Ok(())

@@ -7,6 +7,8 @@
 //! A handler's transaction does not advance: its snapshot may be old. Its row keeps `claimed_at` as a reminder until
 //! the ack has passed the turn on, or after a crash the reaper.
 
+use std::collections::BTreeSet;
+
 use sha2::{Digest as _, Sha256};
 
 use super::rows::{AT_ONCE, StoredRows, has_id};
@@ -103,12 +105,18 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
     }
 
-    /// Like [`advance`](Self::advance), and waits for rows that are locked: an operator's act leaves no reminder.
-    pub(super) async fn advance_or_wait(
-        &mut self,
-        consumer: &str,
-        keys: &[&str],
-    ) -> sqlx::Result<()> {
+    /// [`advance`](Self::advance) for an operator's act. It may have brought back older rows, so a head that has not
+    /// begun steps back in line. And it waits for rows that are locked, because it leaves no reminder.
+    pub(super) async fn line_up(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
+        for key in BTreeSet::from_iter(keys) {
+            let first = Query::<Db>::new(first_in_line(self.table, "$1", "$2")).uncached();
+            if let Some(first) = first.id(consumer).id(*key).optional(self.conn).await?
+                && first.text(1)? == "pending"
+            {
+                let head = format!("{} AND status = 'pending'", has_id([first.integer(0)?]));
+                self.update("status = 'waiting'", &head).await?;
+            }
+        }
         if !self.advance(consumer, keys).await? {
             let heads = has_id(Db::next_heads(self, consumer, keys).await?);
             self.ids(&format!("{heads} {}", Db::FOR_UPDATE)).await?;

@@ -154,7 +154,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
             return Ok(false);
         }
         for (consumer, keys) in aggregates {
-            self.advance_or_wait(consumer, &keys).await?;
+            self.line_up(consumer, &keys).await?;
         }
         Ok(true)
     }

@@ -25,7 +25,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// did it (1 to 255 bytes); it is open again when the message fails permanently once more.
     ///
     /// A [stored](crate::stored) message that stops its aggregate runs first, and those that wait follow. One that its
-    /// aggregate has passed runs after the present head.
+    /// aggregate has passed runs before those that have not begun.
     ///
     /// Replaying twice is safe: the second answers [`Replay::AlreadyQueued`], and [`Replay::Duplicate`] once the
     /// message was processed. For an entry without a consumer each consumer finds that out by itself.

@@ -56,8 +56,9 @@
 //! - **An [`IdempotencyKey`](crate::IdempotencyKey) is the same as the first time.** A service that still remembers it
 //!   does not act again; one that has forgotten it, as many do after a day, does. For a call that is meant to be repeated,
 //!   give its step a new name.
-//! - The replayed messages of an aggregate run in their order of receipt, one at a time, after its present head. Newer
-//!   messages that are not selected do not run again, and during a long replay new ones can run in between.
+//! - The replayed messages of an aggregate run in their order of receipt, one at a time, before those that have not
+//!   begun; one that is given up stops it. **A newer message can have run before them**: one that is not selected, was in
+//!   work, or came during a long replay. So a handler that overwrites compares a version, or the workers rest meanwhile.
 //! - The table `inbox_replays` says who replayed what, when, why, and how many. Nothing removes its rows.
 //!
 //! # Rehearsal

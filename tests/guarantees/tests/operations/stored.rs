@@ -8,6 +8,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
     on_each_database, order,
 };
+use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, Replay};
 use inbox_runtime::stored::{ReplayRequest, Selection, StoppedAggregate, StoredMessages};
 use inbox_runtime::{
@@ -369,6 +370,7 @@ on_each_database! {
         let expire = format!("UPDATE inbox_processed_messages SET received_at = {} WHERE message_id <> 'old'", ago(30));
         Db::run(&sandbox.pool, &expire).await;
         let inbox = Inbox::builder(sandbox.pool.clone())
+            .source("orders", MemoryBroker::new().queue("orders"))
             .register(hang::handler())
             .keep_stored(Duration::from_hours(48))
             .purge(PurgePolicy::default().interval(Duration::from_secs(1)));

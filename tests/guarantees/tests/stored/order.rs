@@ -1,14 +1,36 @@
 //! The messages of an aggregate run in the order of their receipt, while others go on (case C39, corner K25).
 
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
+use inbox_runtime::stored::{ReplayRequest, Selection, StoredMessages};
 use inbox_runtime::testing::Step;
-use inbox_runtime::{BatchLimits, Envelope, HandlerError, Mode, OnDeadLetter, OrderBy};
+use inbox_runtime::{BatchLimits, Envelope, HandlerError, Mode, OnDeadLetter, OrderBy, Tables};
 
 use crate::scene::{
     AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
 };
 
 on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_is_replayed_runs_before_a_newer_head_that_is_pending_or_stopped() {
+        let scene = Scene::<Db>::new().await;
+        scene.clerk.reject("a-2");
+        let running = start(scene.inbox(ORDERED)).await;
+        scene.publish(&["a-1", "a-2", "b-1"]);
+        scene.until_rows(3, "status IN ('done', 'stopped')").await;
+        running.stop().await;
+        scene.clerk.repair();
+        scene.store(ORDERED, &["b-2"]).await;
+
+        let stored = StoredMessages::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let request = ReplayRequest { id: "fix", by: "ada", why: "a bug" };
+        stored.replay(&Selection::new(), request, |_| {}).await.unwrap();
+        let head = stored.stopped(None, None).await.unwrap().aggregates[0].head;
+        stored.resume(head, "ada").await.unwrap();
+        let running = start(scene.worker(ORDERED)).await;
+        scene.expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"]).await;
+        running.stop().await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn order_holds_through_random_failures_in_three_processes() {
         let scene = Scene::<Db>::new().await;
