@@ -124,7 +124,12 @@ fn push_one(pipeline: &mut Pipeline<'_>, claim: &Claim<'_>) {
         Prepared::Claim,
         format_args!("{id},{consumer},{kind},{correlation},'{hash}'"),
     );
-    pipeline.execute(Prepared::History, format_args!("{id},{consumer}"));
+    let history = if claim.is_leased {
+        Prepared::LeasedHistory
+    } else {
+        Prepared::History
+    };
+    pipeline.execute(history, format_args!("{id},{consumer}"));
 }
 
 fn push_many(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>]) {
@@ -144,7 +149,12 @@ fn push_many(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>]) {
     // The claim timeout is for the claims alone.
     let lock_timeout = text(&*pipeline.statements.lock_timeout);
     pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
-    pipeline.execute(Prepared::HistoryMany, format_args!("{ids},{consumer}"));
+    let history = if claims.iter().all(|claim| claim.is_leased) {
+        Prepared::LeasedHistoryMany
+    } else {
+        Prepared::HistoryMany
+    };
+    pipeline.execute(history, format_args!("{ids},{consumer}"));
 }
 
 fn discard_old_plans(pipeline: &mut Pipeline<'_>) {

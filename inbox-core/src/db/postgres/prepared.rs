@@ -34,6 +34,8 @@ pub(super) enum Prepared {
     ClaimMany,
     History,
     HistoryMany,
+    LeasedHistory,
+    LeasedHistoryMany,
     Existing,
     Fence,
     FenceMany,
@@ -48,6 +50,8 @@ impl Prepared {
             Self::ClaimMany => "inbox_claim_many",
             Self::History => "inbox_history",
             Self::HistoryMany => "inbox_history_many",
+            Self::LeasedHistory => "inbox_leased_history",
+            Self::LeasedHistoryMany => "inbox_leased_history_many",
             Self::Existing => "inbox_existing",
             Self::Fence => "inbox_fence",
             Self::FenceMany => "inbox_fence_many",
@@ -61,8 +65,15 @@ impl Prepared {
         match self {
             Self::Claim => claim(statements),
             Self::ClaimMany => claim_many(statements),
-            Self::History => history(statements, "text", "$1"),
-            Self::HistoryMany => history(statements, "text[]", "ANY ((SELECT $1)::text[])"),
+            Self::History | Self::LeasedHistory => {
+                history(statements, "text", "$1", self == Self::LeasedHistory)
+            }
+            Self::HistoryMany | Self::LeasedHistoryMany => history(
+                statements,
+                "text[]",
+                "ANY ((SELECT $1)::text[])",
+                self == Self::LeasedHistoryMany,
+            ),
             Self::Existing => existing(statements),
             Self::Fence => fence(statements, "tid", "true", "$1"),
             Self::FenceMany => fence(
@@ -108,16 +119,22 @@ fn claim_many(statements: &Statements) -> String {
 
 /// Returns what happened to messages before: usually nothing. It needs a snapshot of its own, because the claim may
 /// have waited for the very transaction that stored a dead letter.
-fn history(statements: &Statements, id_type: &str, ids: &str) -> String {
+fn history(statements: &Statements, id_type: &str, ids: &str, are_leased: bool) -> String {
     let by_key = format!("message_id = {ids} AND consumer_name = $2");
+    let messages = &statements.tables.messages;
+    let parked = if are_leased {
+        ""
+    } else {
+        &format!(
+            "UNION ALL SELECT 'parked / ' || message_id FROM {messages} WHERE {by_key} AND {IS_OPEN}"
+        )
+    };
     format!(
         "({id_type}, text) AS \
          SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts} WHERE {by_key} \
-         UNION ALL SELECT 'dead / ' || message_id FROM {dead_letters} WHERE {by_key} AND {is_blocking} \
-         UNION ALL SELECT 'parked / ' || message_id FROM {messages} WHERE {by_key} AND {IS_OPEN} AND {NO_TABLE_SCAN}",
+         UNION ALL SELECT 'dead / ' || message_id FROM {dead_letters} WHERE {by_key} AND {is_blocking} {parked}",
         attempts = statements.tables.attempts,
         dead_letters = statements.tables.dead_letters,
-        messages = statements.tables.messages,
         is_blocking = is_blocking(),
     )
 }
