@@ -18,6 +18,8 @@ pub struct State {
     pub(super) is_open: bool,
     /// Whether no transaction has begun since the last clean-up.
     pub(super) is_clean: bool,
+    /// Whether its last transaction was a lease, whose settings it still has.
+    pub(super) is_set_for_leases: bool,
     pub(super) sent_commit: bool,
     /// Where the claims of the open transaction are, each followed by a space.
     pub(super) ctids: String,
@@ -35,6 +37,7 @@ impl State {
         Self {
             is_open: false,
             is_clean: false,
+            is_set_for_leases: false,
             sent_commit: false,
             ctids: String::new(),
             prepared: Vec::new(),

@@ -72,7 +72,7 @@ impl Sessions for Postgres {
     ) -> sqlx::Result<()> {
         check_depth::<Self>(conn)?;
         // A pooler has reset the session, and given it to somebody else.
-        if state.is_clean || state.is_open || statements.behind_pooler {
+        if state.is_clean || state.is_set_for_leases || state.is_open || statements.behind_pooler {
             return Ok(());
         }
         let mut pipeline = Pipeline::new(statements, state);
@@ -172,6 +172,7 @@ pub(super) fn between_transactions<'s>(
 /// Adds `begin`, and around it the clean-up with `settings`, unless an idle worker has done that already.
 pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str, settings: &[Setting]) {
     pipeline.state.is_open = true;
+    pipeline.state.is_set_for_leases = false;
     if std::mem::take(&mut pipeline.state.is_clean) {
         return pipeline.extend(begin.split("; "));
     }

@@ -4,7 +4,7 @@ use sha2::{Digest as _, Sha256};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use super::dialect::Statements;
+use super::dialect::{Setting, Statements};
 use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
@@ -16,11 +16,20 @@ use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, first_in_line};
 use crate::db::stored::{LeaseTerms, LeasedMessage, StoredRows};
 
-const LEASE_SETTINGS: [&str; 3] = [
-    "SET LOCAL plan_cache_mode = force_generic_plan",
+/// They stay until another kind of transaction begins, so that the next lease is one statement.
+const LEASE_SETTINGS: &[Setting] = &[
+    ("default_transaction_read_only", "off"),
+    ("default_transaction_isolation", "'read committed'"),
+    // The statistics of a queue are always stale, so the plan must not depend on them.
+    ("enable_seqscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_sort", "off"),
+    ("jit", "off"),
+    ("plan_cache_mode", "force_generic_plan"),
     // If a crash takes the lease back, its token fits nothing any more.
-    "SET LOCAL synchronous_commit = off",
-    "SET LOCAL bytea_output = hex",
+    ("synchronous_commit", "off"),
+    ("lock_timeout", "500"),
+    ("bytea_output", "hex"),
 ];
 
 impl Leasing for Postgres {
@@ -33,17 +42,18 @@ impl Leasing for Postgres {
         let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
         let (most, duration) = (terms.most, terms.duration.as_micros());
         let mut pipeline = between_transactions(conn, statements, state)?;
-        push_begin(&mut pipeline, terms.begin, statements.worker_settings);
-        // The statistics of a queue are always stale, so the plan must not depend on them.
-        pipeline.extend(Self::BY_INDEX.iter().copied());
-        pipeline.extend(LEASE_SETTINGS);
+        let is_first = !pipeline.state.is_set_for_leases;
+        if is_first {
+            push_begin(&mut pipeline, terms.begin, statements.worker_settings);
+            pipeline.set(LEASE_SETTINGS);
+        }
         pipeline.execute(
             Prepared::Lease,
             format_args!("{consumer},{most},{worker},'{nonce}',{duration}"),
         );
-        pipeline.push("COMMIT");
+        pipeline.extend(is_first.then_some("COMMIT"));
         let rows = pipeline.run(conn).await?;
-        (state.is_open, state.is_clean) = (false, true);
+        (state.is_open, state.is_set_for_leases) = (false, true);
         rows.iter()
             .map(|row| LeasedMessage::read(row, nonce))
             .collect()
