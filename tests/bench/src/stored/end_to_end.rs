@@ -16,7 +16,7 @@ use crate::{Result, by_hand, framework};
 
 pub(crate) const ABOUT: &str = "\
 From the first message received until the last effect is committed; storing and processing overlap. The loop by hand \
-stores nothing. The framework has its defaults, with which ordered messages share transactions.
+stores nothing. The framework has its defaults unless a setting is named; with them ordered messages share transactions.
 
 The job queues (apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq 0.6.0; see `tests/bench/queues`) run as many \
 handlers at once and are tuned: one task adds 100 jobs with each statement, without a key against duplicates (sqlxmq: \
@@ -32,12 +32,13 @@ enum Variant {
     Queue(&'static str),
     ClaimingQueue(&'static str),
     Stored,
+    Shared,
     InOrder,
     Batches,
 }
 
 #[rustfmt::skip]
-const VARIANTS: [(Variant, &str); 10] = [
+const VARIANTS: [(Variant, &str); 11] = [
     (Variant::ByHand, "by hand, pool"),
     (Variant::Queue("apalis-postgres"), "apalis-postgres, at least once"),
     (Variant::Queue("graphile_worker"), "graphile_worker, at least once"),
@@ -46,6 +47,7 @@ const VARIANTS: [(Variant, &str); 10] = [
     (Variant::ClaimingQueue("graphile_worker"), "graphile_worker, with a claim"),
     (Variant::ClaimingQueue("sqlxmq"), "sqlxmq, with a claim"),
     (Variant::Stored, "framework, stored, one message per transaction"),
+    (Variant::Shared, "framework, stored, `messages_per_transaction(8)`"),
     (Variant::InOrder, "framework, stored, ordered by account"),
     (Variant::Batches, "framework, stored, batch handler, 100"),
 ];
@@ -62,6 +64,10 @@ impl Variant {
             Self::Stored => builder
                 .register(handlers::charge::handler())
                 .messages_per_transaction(1)
+                .prefetch(PREFETCH_PER_WORKER * setting.concurrency),
+            Self::Shared => builder
+                .register(handlers::charge::handler())
+                .messages_per_transaction(8)
                 .prefetch(PREFETCH_PER_WORKER * setting.concurrency),
             Self::InOrder => builder.register(handlers::charge_in_order::handler()),
             Self::Batches => builder.register(handlers::post::handler()),
