@@ -9,7 +9,7 @@ use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
-use crate::db::dialect::{Dialect as _, Hex};
+use crate::db::dialect::Hex;
 use crate::db::driver::{Answers, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::Notifying;
