@@ -82,10 +82,12 @@ impl Scene {
             is_13,
             _tap: tap,
         };
-        // It asks once at its start, and its pool looks at the connection behind it.
+        // At its start it polls before and after it corrects dates, and its pool looks at the connection behind it.
         eventually("parked messages were asked for", || async {
             let trips = scene.trips.seen();
-            let asked = trips.iter().position(|trip| trip.says("next_attempt_at"));
+            let asked = (0..trips.len())
+                .filter(|n| trips[*n].says("ORDER BY next_attempt_at"))
+                .nth(1);
             asked.is_some_and(|asked| trips[asked..].iter().any(|trip| trip.asked.is_empty()))
         })
         .await;
