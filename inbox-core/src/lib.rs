@@ -29,8 +29,8 @@ mod tables;
 mod tx;
 
 pub use broker::{
-    Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, PublishError, Publisher,
-    Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, Peer, PublishError, Publisher,
+    Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 #[doc(hidden)]
 pub use db::ClosedUnlessDone;
@@ -55,9 +55,10 @@ pub use handler::{
     StateRequirement,
 };
 pub use message::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom, IdProblem,
-    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime, MAX_ID_BYTES,
-    MessageId, NotBefore, OrderBy, PayloadHash, UnreadablePayload, broker_side_identifier,
+    Answer, CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom,
+    IdProblem, IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime,
+    MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, UnreadablePayload,
+    broker_side_identifier,
 };
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};

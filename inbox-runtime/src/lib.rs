@@ -85,14 +85,15 @@ pub use operate::{OperatorError, PurgePolicy, dead_letters, migrate, migrate_tab
 pub use inbox_core::__private;
 #[doc(no_inline)]
 pub use inbox_core::{
-    Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CallError, Capabilities,
+    Answer, Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CallError, Capabilities,
     ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError, FromBatch,
     FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
     HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey, InboxDatabase, Incoming,
     InvalidTime, Isolation, Learned, Message, MessageId, Messages, MigrationError, Mode, Needs,
-    NotBefore, OnDeadLetter, OrderBy, PublishError, Publisher, Requirements, Reservation,
-    RetryDelays, SameDatabase, Savepoint, Settle, SettleError, SettleToken, SharedState,
-    SingleMessage, Source, SourceError, State, StateMap, Tables, Tx, UnreadablePayload, Verdict,
+    NotBefore, OnDeadLetter, OrderBy, Peer, PublishError, Publisher, Reply, Requirements,
+    Reservation, RetryDelays, SameDatabase, Savepoint, Settle, SettleError, SettleToken,
+    SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx,
+    UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

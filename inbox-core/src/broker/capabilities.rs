@@ -3,10 +3,14 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use super::reply::Peer;
+
 /// What the runtime must know of a broker to decide about a delivery that is not acked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
+    /// Who is at the other end. Unless that is a broker, ids are scoped by the name of the source.
+    pub peer: Peer,
     /// The longest delay that the broker itself can put before a redelivery; `None`: it has no delays, and
     /// the runtime delays or parks the message instead. Every delay from zero to this one is kept: one that the broker can only
     /// grant in steps is rounded up by the adapter.
@@ -48,6 +52,7 @@ impl Capabilities {
     #[must_use]
     pub const fn new() -> Self {
         Self {
+            peer: Peer::Broker,
             longest_delay: None,
             counts_hand_backs: true,
             settle_window: None,
@@ -60,6 +65,13 @@ impl Capabilities {
             redelivery_setting: None,
             largest_payload: None,
         }
+    }
+
+    /// Sets who is at the other end.
+    #[must_use]
+    pub const fn peer(mut self, peer: Peer) -> Self {
+        self.peer = peer;
+        self
     }
 
     /// Sets the longest delay.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::reply::Reply;
 use crate::error::BoxError;
 
 /// Settles the deliveries of one assignment.
@@ -35,6 +36,12 @@ pub trait Settle: Send + Sync {
     /// An assignment that is gone answers [`SettleError::Gone`]: the broker delivers the message again.
     async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>>;
 
+    /// Notes what a [`Peer`](crate::Peer) that waits is to be told. It goes out with the delivery's verdict, which
+    /// follows, and not before. Of several, any will do. Never called for a broker.
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        let _ = (token, reply);
+    }
+
     /// Whether the assignment is known to be gone: what it delivered is not worth starting any more, because
     /// it can no longer be settled and comes again.
     fn is_gone(&self) -> bool {
@@ -42,7 +49,7 @@ pub trait Settle: Send + Sync {
     }
 
     /// Whether this delivery is known to be void, although its assignment lives on: a partition of it went to another
-    /// member of the group.
+    /// member of the group, or its sender waits no longer.
     ///
     /// Asked before the delivery is started. On `true` the runtime neither starts nor settles it.
     fn is_void(&self, token: &SettleToken) -> bool {

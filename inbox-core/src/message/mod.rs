@@ -1,5 +1,6 @@
 //! What a message is and how it is identified, independent of brokers, databases and handlers.
 
+mod answer;
 mod body;
 mod cloud_event;
 mod consumer;
@@ -18,6 +19,7 @@ mod pointer;
 #[cfg(test)]
 mod tests;
 
+pub use answer::Answer;
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use document::InvalidDocument;
