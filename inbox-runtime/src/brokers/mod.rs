@@ -20,6 +20,8 @@ mod cron;
 mod endpoint;
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(any(feature = "nats", feature = "redis", feature = "sqs"))]
+mod leases;
 mod memory;
 #[cfg(feature = "nats")]
 mod nats;

@@ -5,7 +5,6 @@ mod broker;
 mod connection;
 mod consumer;
 mod declaration;
-mod leases;
 mod message;
 mod publisher;
 mod session;

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use async_nats::RequestErrorKind;
+use async_nats::{RequestErrorKind, Subject};
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, join_all};
 use inbox_core::{Settle, SettleError, SettleToken, Verdict};
@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::{Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
-use super::leases::Leases;
 use crate::brokers::common::lock;
+use crate::brokers::leases::{Leases, renewals};
 
 /// The consumer is checked for changes at most this often.
 const SHORTEST_WATCH: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ pub(super) struct Session {
     pub(super) connection: Connection,
     pub(super) id: ConsumerId,
     pub(super) info: ConsumerInfo,
-    leases: Mutex<Leases>,
+    leases: Mutex<Leases<Subject>>,
     /// Read-locked by each hand-back, so that stopping can block them.
     pub(super) hand_backs: RwLock<()>,
     /// A settle has ended, so there is room for more.
@@ -76,7 +76,7 @@ impl Session {
         why
     }
 
-    pub(super) fn leases(&self) -> MutexGuard<'_, Leases> {
+    pub(super) fn leases(&self) -> MutexGuard<'_, Leases<Subject>> {
         lock(&self.leases)
     }
 
@@ -161,12 +161,11 @@ impl Drop for Settling<'_> {
     }
 }
 
-/// Tells the server that work on the unsettled deliveries goes on, before half of `ack_wait` is over.
+/// Tells the server that work on the unsettled deliveries goes on, before a third of `ack_wait` is over.
 async fn extend(session: Weak<Session>, ack_wait: Duration) {
     const IN_PROGRESS: &str = "+WPI";
-    let period = (ack_wait / 4).max(Duration::from_millis(1));
-    let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = renewals(ack_wait);
+    let period = ticks.period();
     loop {
         ticks.tick().await;
         let Some(session) = session.upgrade().filter(|session| !session.is_gone()) else {

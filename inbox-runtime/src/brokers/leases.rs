@@ -1,15 +1,24 @@
-//! Counts an assignment's deliveries and open requests, so that it stays within its prefetch.
+//! The unsettled deliveries of an assignment that polls: the room in its prefetch, and the leases that are due.
+#![cfg_attr(not(feature = "nats"), allow(dead_code))]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use async_nats::Subject;
+use tokio::time::{Interval, MissedTickBehavior};
 
+/// Ticks for [`Leases::renew`]. With their period as the age, no lease gets older than a third of `lease`.
+pub(super) fn renewals(lease: Duration) -> Interval {
+    let mut ticks = tokio::time::interval((lease / 6).max(Duration::from_millis(1)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+/// `H` is the handle by which the broker knows a delivery: an ack subject, a receipt, the id of an entry.
 #[derive(Debug)]
-pub(super) struct Leases {
+pub(super) struct Leases<H> {
     prefetch: usize,
     /// By token.
-    unsettled: BTreeMap<u64, Lease>,
+    unsettled: BTreeMap<u64, Lease<H>>,
     /// Settles that the server has not confirmed yet.
     settling: usize,
     /// Messages that were asked for and have not come.
@@ -17,14 +26,13 @@ pub(super) struct Leases {
 }
 
 #[derive(Debug)]
-struct Lease {
-    /// Where its ack goes.
-    reply: Subject,
+struct Lease<H> {
+    handle: H,
     /// When the server last began to wait for it.
     renewed: Instant,
 }
 
-impl Leases {
+impl<H> Leases<H> {
     pub(super) const fn new(prefetch: usize) -> Self {
         Self {
             prefetch,
@@ -57,16 +65,16 @@ impl Leases {
         self.requested > 0
     }
 
-    pub(super) fn take(&mut self, number: u64, reply: Subject, renewed: Instant) {
+    pub(super) fn take(&mut self, number: u64, handle: H, renewed: Instant) {
         self.requested = self.requested.saturating_sub(1);
-        self.unsettled.insert(number, Lease { reply, renewed });
+        self.unsettled.insert(number, Lease { handle, renewed });
     }
 
-    /// Returns the ack subject; `None` if the token is void.
-    pub(super) fn settle(&mut self, number: u64) -> Option<Subject> {
+    /// Returns the handle; `None` if the token is void. Its room stays taken until [`Self::on_settled`].
+    pub(super) fn settle(&mut self, number: u64) -> Option<H> {
         let lease = self.unsettled.remove(&number)?;
         self.settling += 1;
-        Some(lease.reply)
+        Some(lease.handle)
     }
 
     pub(super) const fn on_settled(&mut self) {
@@ -74,14 +82,9 @@ impl Leases {
     }
 
     /// Calls `renew`, which returns whether it succeeded, for each lease that is at least `age` old.
-    pub(super) fn renew(
-        &mut self,
-        age: Duration,
-        now: Instant,
-        mut renew: impl FnMut(&Subject) -> bool,
-    ) {
+    pub(super) fn renew(&mut self, age: Duration, now: Instant, mut renew: impl FnMut(&H) -> bool) {
         for lease in self.unsettled.values_mut() {
-            if now.saturating_duration_since(lease.renewed) >= age && renew(&lease.reply) {
+            if now.saturating_duration_since(lease.renewed) >= age && renew(&lease.handle) {
                 lease.renewed = now;
             }
         }
@@ -92,13 +95,9 @@ impl Leases {
 mod tests {
     use super::*;
 
-    fn subject(number: u64) -> Subject {
-        format!("$JS.ACK.{number}").into()
-    }
-
-    fn take(leases: &mut Leases, numbers: impl IntoIterator<Item = u64>) {
+    fn take(leases: &mut Leases<u64>, numbers: impl IntoIterator<Item = u64>) {
         for number in numbers {
-            leases.take(number, subject(number), Instant::now());
+            leases.take(number, number, Instant::now());
         }
     }
 
@@ -110,7 +109,7 @@ mod tests {
         assert_eq!(leases.wanted(), None);
         take(&mut leases, 1..=4);
         assert_eq!(leases.wanted(), None, "all are in flight");
-        assert_eq!(leases.settle(2), Some(subject(2)));
+        assert_eq!(leases.settle(2), Some(2));
         assert_eq!(leases.wanted(), None, "the server does not know it yet");
         leases.on_settled();
         assert_eq!(leases.wanted(), Some(1));
@@ -138,7 +137,7 @@ mod tests {
         let mut leases = Leases::new(2);
         leases.on_requested(2);
         take(&mut leases, [7]);
-        assert_eq!(leases.settle(7), Some(subject(7)));
+        assert_eq!(leases.settle(7), Some(7));
         assert_eq!(leases.settle(7), None);
         assert_eq!(leases.settle(8), None);
     }
@@ -162,30 +161,27 @@ mod tests {
         let mut leases = Leases::new(4);
         leases.on_requested(3);
         for number in 1..=2 {
-            leases.take(number, subject(number), now);
+            leases.take(number, number, now);
         }
-        leases.take(3, subject(3), now + age);
+        leases.take(3, 3, now + age);
         leases.settle(1);
         let mut renewed = Vec::new();
-        let mut renew = |leases: &mut Leases, at, works| {
+        let mut renew = |leases: &mut Leases<u64>, at, works| {
             renewed.clear();
-            leases.renew(age, at, |reply| {
-                renewed.push(reply.clone());
+            leases.renew(age, at, |handle| {
+                renewed.push(*handle);
                 works
             });
             renewed.clone()
         };
         assert_eq!(renew(&mut leases, now, true), []);
-        assert_eq!(renew(&mut leases, now + age, false), [subject(2)]);
+        assert_eq!(renew(&mut leases, now + age, false), [2]);
         assert_eq!(
             renew(&mut leases, now + age, true),
-            [subject(2)],
+            [2],
             "it did not work before"
         );
         assert_eq!(renew(&mut leases, now + age, true), []);
-        assert_eq!(
-            renew(&mut leases, now + age * 2, true),
-            [subject(2), subject(3)]
-        );
+        assert_eq!(renew(&mut leases, now + age * 2, true), [2, 3]);
     }
 }
