@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, ORDERS};
 use crate::{OrderPlaced, database};
 
 /// How long each handler dawdles.
@@ -53,7 +53,7 @@ async fn write_receipt(
     Ok(())
 }
 
-pub(crate) async fn consume(broker: Broker, slow: bool) -> Result<bool, String> {
+pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, String> {
     let pool = database().await?;
     let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,inbox_runtime=info".to_owned());
     tracing_subscriber::fmt()
@@ -71,8 +71,7 @@ pub(crate) async fn consume(broker: Broker, slow: bool) -> Result<bool, String> 
         .await
         .map_err(|error| error.to_string())?;
     let consuming = format!(
-        "consuming {}; end it with Ctrl-C, or the hard way: kill -9 {}",
-        broker.destination(),
+        "consuming {ORDERS}; end it with Ctrl-C, or the hard way: kill -9 {}",
         std::process::id()
     );
     let monitor = inbox.monitor();

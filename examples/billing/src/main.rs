@@ -1,15 +1,13 @@
 //! One event, two consumers: every order is charged once and gets one receipt, whatever is killed meanwhile.
 //!
-//! It needs a PostgreSQL server and one of RabbitMQ, Kafka and NATS JetStream, and keeps to tables and a queue (topic,
-//! stream) of its own there:
+//! It needs a PostgreSQL server and a broker, and keeps to tables and a queue (topic, stream) of its own there:
 //!
 //! ```text
 //! export DATABASE_URL=postgres://user:password@localhost:5432/app
 //! export AMQP_URL=amqp://guest:guest@localhost:5672/%2f
 //! ```
 //!
-//! (`--broker kafka`, with `--features kafka`, takes KAFKA_BROKERS=localhost:9092 instead of AMQP_URL, and `--broker nats`
-//! takes NATS_URL=nats://localhost:4222: the handlers are the same, `broker.rs` is all that differs.)
+//! (`--broker` chooses another one, and `--help` lists them: the handlers are the same, `broker/` is all that differs.)
 //!
 //! In one terminal, slowly, so that there is time to kill it:
 //!
@@ -42,20 +40,20 @@ mod produce;
 
 use std::process::ExitCode;
 
-use broker::Broker;
+use broker::{Broker, NAMES};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, PgPool};
 
 const HELP: &str = "\
 One event, two consumers, on PostgreSQL and a broker of your choice.
 
-usage: billing COMMAND [--broker rabbitmq|kafka|nats]
+usage: billing COMMAND [--broker NAME]
 
   consume [--slow]   charge orders and write receipts until Ctrl-C; makes the queue and the tables
   produce COUNT      send orders 1 to COUNT; again: the same ones again
   check COUNT        compare the database with what orders 1 to COUNT must have come to
 
-environment: DATABASE_URL (consume, check), and for consume and produce AMQP_URL, KAFKA_BROKERS or NATS_URL
+environment: DATABASE_URL (consume, check), and for consume and produce the broker's address
 exit status: 0 done, 1 the check found a difference, 2 it could not run";
 
 /// The event, as the producer makes it and both consumers take it.
@@ -106,7 +104,7 @@ fn main() -> ExitCode {
             Err(problem) => Err(problem),
         },
         ["--help" | "-h"] => {
-            println!("{HELP}");
+            print!("{HELP}\n\n{NAMES}");
             Ok(true)
         }
         [] => Err(format!("no command\n\n{HELP}")),
@@ -123,14 +121,14 @@ fn main() -> ExitCode {
 }
 
 /// Takes `--broker NAME` out of the arguments, wherever it is.
-fn chosen_broker(args: &mut Vec<&str>) -> Result<Broker, String> {
+fn chosen_broker(args: &mut Vec<&str>) -> Result<&'static dyn Broker, String> {
     let Some(place) = args.iter().position(|arg| *arg == "--broker") else {
-        return Ok(Broker::RabbitMq);
+        return broker::named("rabbitmq");
     };
     let name = args
         .get(place + 1)
-        .ok_or_else(|| format!("--broker needs a name\n\n{HELP}"))?;
-    let broker = Broker::named(name)?;
+        .ok_or_else(|| format!("--broker needs a name\n\n{NAMES}"))?;
+    let broker = broker::named(name)?;
     args.drain(place..place + 2);
     Ok(broker)
 }

@@ -10,8 +10,8 @@ use crate::broker::Broker;
 /// How often one order is tried.
 const TRIES: u32 = 5;
 
-pub(crate) async fn produce(broker: Broker, count: u32) -> Result<bool, String> {
-    let publisher = broker.publisher()?;
+pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, String> {
+    let (publisher, destination) = broker.publisher().await?;
     let mut sent: u64 = 0;
     for number in 1..=count {
         let order = OrderPlaced::numbered(number);
@@ -23,7 +23,7 @@ pub(crate) async fn produce(broker: Broker, count: u32) -> Result<bool, String> 
         // Every tenth as if its confirm had been lost: the producer cannot know, so it sends it again.
         let times = if number.is_multiple_of(10) { 2 } else { 1 };
         for _ in 0..times {
-            publish(&*publisher, broker.destination(), &envelope, &order.order).await?;
+            publish(&*publisher, &destination, &envelope, &order.order).await?;
             sent += 1;
         }
         if number.is_multiple_of(1000) {

@@ -99,11 +99,7 @@ async fn every_order_is_charged_once_on_nats() {
 async fn what_is_wrong_is_printed_with_its_remedy() {
     let sandbox = Postgres::fresh(2).await;
     let cases: [(&[&str], &str, &str); 4] = [
-        (
-            &["produce", "5", "--broker", "pulsar"],
-            "",
-            "--broker rabbitmq, --broker kafka or --broker nats",
-        ),
+        (&["produce", "5", "--broker", "pulsar"], "", "--broker nats"),
         (&["produce", "5", "--broker"], "", "--broker needs a name"),
         (
             &["produce", "5", "--broker", "nats"],

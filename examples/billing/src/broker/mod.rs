@@ -1,0 +1,26 @@
+//! The brokers that the example runs on, chosen by one switch. Nothing else of it knows which one it is.
+
+mod common;
+#[cfg(feature = "kafka")]
+mod kafka;
+mod nats;
+mod rabbitmq;
+
+pub(crate) use common::{Broker, ORDERS};
+
+/// What `--broker` takes.
+pub(crate) const NAMES: &str = "\
+--broker rabbitmq   at AMQP_URL; the default
+--broker kafka      at KAFKA_BROKERS; build with --features kafka
+--broker nats       at NATS_URL
+";
+
+pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
+    match name {
+        "rabbitmq" => Ok(&rabbitmq::OnRabbitMq),
+        #[cfg(feature = "kafka")]
+        "kafka" => Ok(&kafka::OnKafka),
+        "nats" => Ok(&nats::OnNats),
+        other => Err(format!("`{other}` is no broker of this build\n\n{NAMES}")),
+    }
+}
