@@ -8,6 +8,7 @@
 pub mod child;
 pub mod clock;
 pub mod dispatch;
+pub mod http;
 pub mod instances;
 pub mod kafka;
 pub mod nats;
