@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reservation,
-    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reply,
+    Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
 use crate::observe::Step;
@@ -302,6 +302,10 @@ impl Settle for RecordedSettle {
             });
         }
         answers
+    }
+
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        self.settle.reply(token, reply);
     }
 
     fn is_gone(&self) -> bool {

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_runtime::{
-    Assignment, Capabilities, Envelope, IdSource, Learned, Needs, Publisher, Settle, SettleError,
-    SettleToken, Source, SourceError, Verdict,
+    Assignment, Capabilities, Envelope, IdSource, Learned, Needs, Publisher, Reply, Settle,
+    SettleError, SettleToken, Source, SourceError, Verdict,
 };
 use sqlx::PgPool;
 use tokio::sync::oneshot;
@@ -273,7 +273,15 @@ impl Settle for CountedSettle {
         answers
     }
 
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        self.settle.reply(token, reply);
+    }
+
     fn is_gone(&self) -> bool {
         self.settle.is_gone()
+    }
+
+    fn is_void(&self, token: &SettleToken) -> bool {
+        self.settle.is_void(token)
     }
 }

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Settle,
-    SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reply,
+    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 use tokio::sync::Notify;
 
@@ -126,8 +126,16 @@ impl Settle for LosesAckSettle {
         self.settle.settle(verdicts).await
     }
 
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        self.settle.reply(token, reply);
+    }
+
     fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::SeqCst) || self.settle.is_gone()
+    }
+
+    fn is_void(&self, token: &SettleToken) -> bool {
+        self.is_gone() || self.settle.is_void(token)
     }
 }
 

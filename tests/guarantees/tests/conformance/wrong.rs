@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run};
 use inbox_runtime::{
-    Assignment, BoxError, Capabilities, Deliveries, Delivery, Envelope, Headers, IdSource, Settle,
-    SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, BoxError, Capabilities, Deliveries, Delivery, Envelope, Headers, IdSource, Reply,
+    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
 const QUEUE: &str = "orders";
@@ -305,8 +305,16 @@ impl Settle for Shared {
         answers
     }
 
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        self.settle.reply(token, reply);
+    }
+
     fn is_gone(&self) -> bool {
         self.settle.is_gone()
+    }
+
+    fn is_void(&self, token: &SettleToken) -> bool {
+        self.settle.is_void(token)
     }
 }
 
