@@ -11,10 +11,11 @@ use crate::db::driver::check_depth;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
     InboxDatabase, LeaseTerms, LeasedMessage, PurgeBatch, Purged, StoredRows, TransactionOptions,
-    attempts, commit,
+    answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
+use crate::message::Answer;
 use crate::tx::{OnDrop, Tx};
 
 /// The statements of one inbox, resolved at start-up and shared by its sessions.
@@ -148,6 +149,11 @@ impl<Db: InboxDatabase> Session<Db> {
     pub async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
         let (conn, statements, state) = self.parts();
         Db::existing(conn, statements, state, keys).await
+    }
+
+    /// The answer that is remembered with a claim; an error if there is no such claim.
+    pub async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Answer>> {
+        answer::recall::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
     /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.

@@ -11,10 +11,12 @@ use crate::message::Answer;
 /// | the handler fails | counted, tried again | counted, handed back; parked once the delays are long | refused |
 /// | the handler asks for a later try | tried again then | parked | handed back |
 /// | an outage | waits | handed back | handed back |
+/// | nothing but refusals comes out | pauses | goes on | goes on |
 /// | a copy is in work | waits | waits, or is handed back | refused |
 /// | another payload under a known id | duplicate | duplicate | refused |
 ///
-/// "Refused" is a hand-back with a [`Reply`] that says why. Nothing is written for it.
+/// "Refused" is a hand-back with a [`Reply`] that says why. Nothing is written for it. A source whose peer waits can
+/// [delay](crate::Capabilities::longest_delay) without limit, and does not count hand-backs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {

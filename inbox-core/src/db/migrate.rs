@@ -7,7 +7,9 @@ use super::dialect::Dialect;
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 5] = ["inbox", "messages", "waking", "stored", "replays"];
+const MIGRATIONS: [&str; 6] = [
+    "inbox", "messages", "waking", "stored", "replays", "answers",
+];
 
 /// The SQL files of one database.
 pub(super) type Files = [&'static str; MIGRATIONS.len()];

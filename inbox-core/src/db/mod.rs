@@ -22,6 +22,7 @@
     allow(dead_code, unused_imports, unused_macros)
 )]
 
+pub(crate) mod answer;
 pub(crate) mod attempts;
 mod checkout;
 pub(crate) mod claim;

@@ -9,10 +9,12 @@ use super::outcome::CallError;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
 use crate::db::InboxDatabase;
+use crate::message::Answer;
 use crate::tx::Tx;
 
-/// The future of one call of a handler.
-pub type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CallError>> + Send + 'a>>;
+/// The future of one call of a handler, with its answer if it gives one.
+pub type HandlerFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Option<Answer>, CallError>> + Send + 'a>>;
 
 /// A handler as the runtime sees it. [`HandlerFn`] is the one that [`macro@crate::inbox_handler`] makes.
 #[diagnostic::on_unimplemented(

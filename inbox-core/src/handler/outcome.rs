@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::fmt;
 
+use super::state::Requirements;
 use crate::error::{BoxError, HandlerError};
-use crate::message::without_values;
+use crate::message::{Answer, without_values};
 
 /// A payload that could not be decoded.
 #[derive(Debug)]
@@ -87,12 +88,12 @@ pub trait IntoHandlerError: Into<BoxError> {}
 #[diagnostic::do_not_recommend]
 impl<E: Into<BoxError>> IntoHandlerError for E {}
 
-/// What an inbox handler may return: `Result<(), E>` for any error that converts into [`BoxError`].
+/// What an inbox handler may return: `Result<(), E>` or `Result<Answer, E>`, for any error that converts into [`BoxError`].
 #[diagnostic::on_unimplemented(
     message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
     label = "not a handler result",
     note = "write `-> Result<(), HandlerError>`; `E` can be any type that implements `std::error::Error + Send + Sync + 'static`",
-    note = "nobody receives a value from a handler: store it through `tx` and return `Ok(())`"
+    note = "store a value through `tx` and return `Ok(())`; only the handler of an API returns one, as `Result<Answer, E>`"
 )]
 pub trait HandlerOutcome {
     /// Turns the returned value into the runtime's form.
@@ -100,13 +101,30 @@ pub trait HandlerOutcome {
     /// # Errors
     ///
     /// [`CallError::Handler`] for an `Err`.
-    fn into_outcome(self) -> Result<(), CallError>;
+    fn into_outcome(self) -> Result<Option<Answer>, CallError>;
+
+    /// What a handler that returns this needs from the builder.
+    fn requirements(_needs: &mut Requirements) {}
 }
 
 impl<E: IntoHandlerError> HandlerOutcome for Result<(), E> {
-    fn into_outcome(self) -> Result<(), CallError> {
-        self.map_err(|error| CallError::Handler(HandlerError::from(Into::<BoxError>::into(error))))
+    fn into_outcome(self) -> Result<Option<Answer>, CallError> {
+        self.map(|()| None).map_err(failed)
     }
+}
+
+impl<E: IntoHandlerError> HandlerOutcome for Result<Answer, E> {
+    fn into_outcome(self) -> Result<Option<Answer>, CallError> {
+        self.map(Some).map_err(failed)
+    }
+
+    fn requirements(needs: &mut Requirements) {
+        needs.client();
+    }
+}
+
+fn failed(error: impl Into<BoxError>) -> CallError {
+    CallError::Handler(HandlerError::from(error.into()))
 }
 
 #[cfg(test)]

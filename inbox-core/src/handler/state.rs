@@ -4,9 +4,12 @@ use std::any::{Any, TypeId, type_name};
 use std::collections::HashMap;
 use std::fmt;
 
-/// What the handlers' parameters need from the builder.
+/// What a handler's parameters and its result need from the builder.
 #[derive(Debug, Default)]
-pub struct Requirements(Vec<StateRequirement>);
+pub struct Requirements {
+    state: Vec<StateRequirement>,
+    needs_client: bool,
+}
 
 /// One type of state that a handler asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,16 +29,27 @@ impl StateRequirement {
 impl Requirements {
     /// Asks for a value of type `T` in the builder's state.
     pub fn state<T: Any>(&mut self) {
-        self.0.push(StateRequirement {
+        self.state.push(StateRequirement {
             id: TypeId::of::<T>(),
             name: type_name::<T>(),
         });
     }
 
+    /// Asks for sources whose peer [waits for an answer](crate::Peer::Client).
+    pub const fn client(&mut self) {
+        self.needs_client = true;
+    }
+
+    /// Whether [`client`](Self::client) was asked for.
+    #[must_use]
+    pub const fn needs_client(&self) -> bool {
+        self.needs_client
+    }
+
     /// The requirements that `state` does not meet.
     #[must_use]
     pub fn missing(&self, state: &StateMap) -> Vec<StateRequirement> {
-        self.0
+        self.state
             .iter()
             .filter(|needed| !state.0.contains_key(&needed.id))
             .copied()

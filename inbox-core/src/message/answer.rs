@@ -67,6 +67,47 @@ impl Answer {
         self.body = body.into();
         self
     }
+
+    /// Why HTTP cannot carry it (RFC 9110, sections 5.1, 5.5 and 15). Such a handler has failed, and is rolled back.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        if !(200..600).contains(&self.status) {
+            let status = self.status;
+            return Some(format!(
+                "the answer has the status {status}; give one from 200 to 599"
+            ));
+        }
+        let fits_name =
+            |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+        let fits_value = |byte: &u8| !byte.is_ascii_control() || *byte == b'\t';
+        let (name, _) = self.headers.iter().find(|(name, value)| {
+            name.is_empty() || !name.bytes().all(fits_name) || !value.iter().all(fits_value)
+        })?;
+        Some(format!(
+            "the answer's header {name:?} is not valid in HTTP; give it a plain name, and a value without control \
+             characters"
+        ))
+    }
+
+    /// The status, a line for each header, an empty line, the body. Claims keep this form, so it must not change.
+    pub(crate) fn to_stored(&self) -> Vec<u8> {
+        let mut stored = self.status.to_string().into_bytes();
+        for (name, value) in self.headers.iter() {
+            stored.extend([b"\n", name.as_bytes(), b":", value].concat());
+        }
+        [&stored[..], b"\n\n", &self.body].concat()
+    }
+
+    pub(crate) fn from_stored(stored: &[u8]) -> Option<Self> {
+        let end = stored.windows(2).position(|pair| pair == b"\n\n")?;
+        let mut lines = stored[..end].split(|byte| *byte == b'\n');
+        let mut answer = Self::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);
+        for line in lines {
+            let mut parts = line.splitn(2, |byte| *byte == b':');
+            answer = answer.header(str::from_utf8(parts.next()?).ok()?, parts.next()?.to_vec());
+        }
+        Some(answer.body(stored[end + 2..].to_vec()))
+    }
 }
 
 impl fmt::Debug for Answer {

@@ -40,6 +40,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         function: HandlerFn { attrs, name, .. },
         parameters,
         args,
+        output,
         ..
     } = handler;
     // A wrong transaction type is found in each of the places below. rustc reports it once if all of them lie where
@@ -57,6 +58,10 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         .extractors
         .iter()
         .map(|extractor| in_role(*extractor, roles.extractor, "requirements", root));
+    // Most handlers plainly give no answer, and need not compile the question.
+    let of_output = (!types::wraps_unit(output))
+        .then(|| in_role(*output, "HandlerOutcome", "requirements", root));
+    let requirements = requirements.chain(of_output);
     // An identifier typed in two places is two variables in a `macro_rules!`, so each is made once.
     let (incoming, tx) = (
         Ident::new("__incoming", Span::mixed_site()),

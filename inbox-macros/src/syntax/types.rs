@@ -57,6 +57,11 @@ pub(crate) fn looks_like_batch(ty: &Type) -> bool {
     generic(ty).is_some_and(|(name, _)| name == "Batch")
 }
 
+/// Whether its first argument is `()`, as in `Result<(), E>`.
+pub(crate) fn wraps_unit(ty: &Type) -> bool {
+    matches!(generic(ty), Some((_, GenericArgument::Type(Type::Tuple(tuple)))) if tuple.elems.is_empty())
+}
+
 /// The type of which there are many in `Vec<M>`, `[M; 8]`, and `&[M]`.
 pub(crate) fn listed(ty: &Type) -> Option<&Type> {
     match peel(ty) {

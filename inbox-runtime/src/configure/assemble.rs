@@ -23,8 +23,8 @@ use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 /// How long after a handler's time limit the server ends an idle transaction by itself.
 const IDLE_MARGIN: Duration = Duration::from_secs(30);
 
-/// How long a claim waits for a copy elsewhere while every other worker waits for it.
-const EXCLUSIVE_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a claim waits for a copy elsewhere while a client or every other worker waits for it.
+const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// `asked` has an entry for each source. `None` only for values that the checks refuse.
 pub(super) fn assemble<Db: InboxDatabase>(
@@ -58,7 +58,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         let mut route = Route {
             system: source.system(),
             id_sources: source.id_sources(),
-            id_scope: config.scope_of(&name),
+            id_scope: config.scope_of(&name, &*source),
             source: name,
             unrouted: Arc::new(Counters::new(config.settings.pause_after)),
             ..any_source.with(learned.capabilities)
@@ -169,7 +169,7 @@ fn register<Db: InboxDatabase>(
         spec,
         function: candidate.handler,
         begin: begin(settings.claim_timeout),
-        begin_exclusive: begin(settings.claim_timeout.min(EXCLUSIVE_CLAIM_TIMEOUT)),
+        begin_impatient: begin(settings.claim_timeout.min(IMPATIENT_CLAIM_TIMEOUT)),
         retry: settings.retry.of_handler(spec.retry),
         attempts: spec
             .max_attempts

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use inbox_core::{HandlerOn, HandlerSpec, InboxDatabase, Requirements, Source, StateMap, Tables};
+use inbox_core::{
+    HandlerOn, HandlerSpec, InboxDatabase, Peer, Requirements, Source, StateMap, Tables,
+};
 use sqlx::Pool;
 
 use crate::model::{Settings, SharingLimits};
@@ -122,10 +124,15 @@ impl<Db: InboxDatabase> Config<Db> {
         }
     }
 
-    pub(super) fn scope_of(&self, source: &str) -> Option<String> {
-        self.id_scopes
+    /// An endpoint is a scope by itself: senders use one id for the same event at several of them.
+    pub(super) fn scope_of(&self, name: &str, source: &dyn Source) -> Option<String> {
+        if let Some((_, scope)) = self.id_scopes.iter().find(|(of, _)| of == name) {
+            return Some(scope.clone());
+        }
+        let is_shared = self
+            .shared_id_spaces
             .iter()
-            .find(|(name, _)| name == source)
-            .map(|(_, scope)| scope.clone())
+            .any(|names| names.contains(name));
+        (source.capabilities().peer != Peer::Broker && !is_shared).then(|| name.to_owned())
     }
 }

@@ -18,8 +18,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) function: Box<dyn HandlerOn<Db>>,
     /// The text that begins its transactions.
     pub(crate) begin: Arc<str>,
-    /// The same with a short claim timeout, for when all other workers wait.
-    pub(crate) begin_exclusive: Arc<str>,
+    /// The same with a short claim timeout, for when a client or all other workers wait.
+    pub(crate) begin_impatient: Arc<str>,
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
     pub(crate) recovery: Recovery,

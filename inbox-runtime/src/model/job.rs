@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId};
+use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Peer, Reply};
 
 use super::attempts::FEW_ATTEMPTS;
 use super::handler::Registered;
@@ -42,6 +42,8 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) in_doubt: Option<String>,
     /// It should be parked until then, which has not worked yet.
     pub(crate) park_until: Option<Instant>,
+    /// What its last pass has to say to a peer that waits.
+    pub(crate) reply: Option<Box<Reply>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,13 +60,14 @@ impl<Db: InboxDatabase> Job<Db> {
         receipt: Arc<Receipt>,
         handler: Result<Arc<Registered<Db>>, String>,
     ) -> Self {
+        let runs_alone = receipt.is_redelivered || route.capabilities.peer == Peer::Client;
         Self {
             ordering_key: handler
                 .as_ref()
                 .ok()
                 .and_then(|handler| route.ordering_key(&envelope, handler))
                 .map(|key| OrderingKey::of(&key)),
-            group_limit: receipt.is_redelivered.then_some(1),
+            group_limit: runs_alone.then_some(1),
             failing_since: receipt
                 .waited()
                 .and_then(|waited| receipt.at.checked_sub(waited)),
@@ -80,7 +83,12 @@ impl<Db: InboxDatabase> Job<Db> {
             has_open_start: false,
             in_doubt: None,
             park_until: None,
+            reply: None,
         }
+    }
+
+    pub(crate) fn peer(&self) -> Peer {
+        self.route.capabilities.peer
     }
 
     /// Those of its handler, or else of its source.
@@ -101,13 +109,18 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Whether it would be one of too many refusals in a row.
     pub(crate) fn is_paused(&self) -> bool {
-        self.refusals().is_paused() && !self.is_among_good()
+        self.refusals().is_paused() && self.counts_for_pause()
     }
 
     pub(crate) fn note_refusal(&self) {
-        if !self.is_among_good() {
+        if self.counts_for_pause() {
             self.refusals().note_refusal();
         }
+    }
+
+    /// A pause leaves messages with their peer, and only a broker is sure to keep them.
+    fn counts_for_pause(&self) -> bool {
+        self.peer() == Peer::Broker && !self.is_among_good()
     }
 
     /// Whether others have succeeded while it kept failing. Then it is a bad message, however many end with it.
@@ -137,6 +150,11 @@ impl<Db: InboxDatabase> Job<Db> {
     }
 
     pub(crate) fn record(&mut self, outcome: Outcome) {
+        // An answer holds only if its transaction does.
+        if outcome.is_err_and(|why| why != Retry::Refused) {
+            let is_told = outcome == Err(Retry::InProgressElsewhere) && self.peer() != Peer::Broker;
+            self.reply = is_told.then(|| Box::new(Reply::InProgress));
+        }
         match outcome {
             Ok(_) => self.status = Status::Finished,
             Err(Retry::Requeue) => {}
@@ -175,7 +193,8 @@ impl<Db: InboxDatabase> Job<Db> {
     /// What was finished may not be durable: it runs again, if a claim had a part in it.
     pub(crate) fn reopen(&mut self) {
         if self.handler.is_ok() || self.receipt.stored.is_some() {
-            (self.status, self.group_limit) = (Status::Open, Some(1));
+            self.status = Status::Open;
+            self.record(Err(Retry::ALONE));
         }
     }
 
@@ -216,8 +235,9 @@ impl<Db: InboxDatabase> Job<Db> {
             // A broker that counts hand-backs would in the end drop a message that is not to blame.
             _ => !capabilities.counts_hand_backs,
         };
-        // A hand-back would be one for the other consumers too.
-        is_free && self.receipt.jobs == 1 && capabilities.longest_delay >= Some(delay)
+        // A hand-back would be one for the other consumers too, but a sender cannot be kept waiting for that.
+        let may_go = self.receipt.jobs == 1 || self.peer() != Peer::Broker;
+        is_free && may_go && capabilities.longest_delay >= Some(delay)
     }
 
     /// Whether it can neither stay in hand nor go back.

@@ -34,6 +34,8 @@ pub(crate) enum Retry {
     Infrastructure(Option<Duration>),
     /// COMMIT got no answer; the next claim tells what became of it.
     UnknownCommit,
+    /// It goes back to the peer that waits for it, with a reply that says why. Another try is up to that peer.
+    Refused,
     /// The shutdown dropped its handler.
     CutOff,
     /// It did not get its turn: back to the front of the queue.

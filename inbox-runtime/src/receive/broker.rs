@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Assignment, InboxDatabase, Source, SourceError};
+use inbox_core::{Assignment, InboxDatabase, Peer, Reply, Source, SourceError, Verdict};
 
 use super::demands::Demands;
 use super::prefetch::Prefetch;
@@ -83,6 +83,15 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         while let Some(next) = cx.unless_stopped(assignment.deliveries.next()).await {
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
+            // Here, because the only worker may be the one that has the copy.
+            if route.capabilities.peer == Peer::Client
+                && routing::is_in_work(cx, &route, &delivery.envelope)
+            {
+                assignment.settle.reply(&delivery.token, Reply::InProgress);
+                let verdicts = vec![(delivery.token, Verdict::HandBack { delay: None })];
+                cx.unless_stopped(assignment.settle.settle(verdicts)).await;
+                continue;
+            }
             let Some(slot) = prefetch.slot().await else {
                 break;
             };

@@ -58,6 +58,18 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     }
 }
 
+/// Whether a worker of this process has a copy of the message in hand.
+pub(super) fn is_in_work<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    route: &Route<Db>,
+    envelope: &Envelope,
+) -> bool {
+    route.handlers.iter().any(|handler| {
+        let id = route.id_of(envelope, handler.spec.id);
+        id.is_ok_and(|id| cx.in_flight.contains(&(handler.consumer.clone(), id)))
+    })
+}
+
 fn handlers<Db: InboxDatabase>(
     route: &Route<Db>,
     envelope: &Envelope,

@@ -194,6 +194,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
                     let done = Done {
                         keys: &[key],
                         leases: &[],
+                        answer: None,
                         have_failures: false,
                         isolation: Isolation::ReadCommitted,
                         is_durable: true,

@@ -146,10 +146,10 @@ impl<H: Handler> Handler for InBatches<H> {
                     Err(CallError::Decode(_)) if incoming.len() > 1 => {
                         return Err(CallError::DecodeSome(vec![position]));
                     }
-                    answer => answer?,
+                    answer => _ = answer?,
                 }
             }
-            Ok(())
+            Ok(None)
         })
     }
 }

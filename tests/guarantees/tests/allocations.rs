@@ -250,6 +250,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         let done = Done {
             keys: &[key],
             leases: &[],
+            answer: None,
             have_failures: false,
             isolation: Isolation::ReadCommitted,
             is_durable: true,

@@ -66,5 +66,5 @@ async fn deliver_all<H: Handler<Db = Sqlite>>(
         .iter()
         .map(|(envelope, id)| Incoming::new(envelope, id, &consumer, "orders", 1, state))
         .collect();
-    handler.call(&incoming, &mut tx).await
+    handler.call(&incoming, &mut tx).await.map(drop)
 }

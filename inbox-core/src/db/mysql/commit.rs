@@ -5,12 +5,12 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::{Statements, binary};
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
-use crate::db::attempts;
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, Committing, Done};
 use crate::db::dialect::list;
 use crate::db::driver::{Answers, run, uneven_depth};
 use crate::db::stored::{Ending, StoredRows};
+use crate::db::{answer, attempts};
 
 impl Committing for MySql {
     async fn fence_and_commit(
@@ -34,6 +34,9 @@ impl Committing for MySql {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (CommitOutcome::Failed(error), None),
+        }
+        if let Err(error) = answer::remember::<Self>(conn, statements, done).await {
+            return (CommitOutcome::Failed(error), None);
         }
         for key in done.keys_with_failures() {
             if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {

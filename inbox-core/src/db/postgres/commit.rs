@@ -14,6 +14,7 @@ use super::prepared::Prepared;
 use super::session::{between_transactions, if_same_session};
 use crate::db::claim::{ClaimKey, Claims, KEY_COLUMNS, NextClaimed, not_withdrawn};
 use crate::db::commit::{CommitOutcome, Committing, Done, ROLL_BACK_MESSAGE};
+use crate::db::dialect::Hex;
 use crate::db::driver::{run, uneven_depth};
 use crate::db::errors::garbled;
 use crate::db::isolation::Isolation;
@@ -47,6 +48,11 @@ impl Committing for Postgres {
         let fence = push_fence(&mut pipeline, done, &ctids);
         push_done(&mut pipeline, done);
         push_forget_failures(&mut pipeline, done, &ctids);
+        // Last, because it moves the claim away from its ctid.
+        if let Some(answer) = done.answer {
+            let (claim, answer) = (text(ctids.trim()), answer.to_stored());
+            pipeline.execute(Prepared::Answer, format_args!("{claim},'{}'", Hex(&answer)));
+        }
         if !done.is_durable {
             pipeline.push("SET LOCAL synchronous_commit = off");
         }

@@ -41,6 +41,7 @@ pub(super) enum Prepared {
     FenceMany,
     Lease,
     Done,
+    Answer,
 }
 
 impl Prepared {
@@ -57,6 +58,7 @@ impl Prepared {
             Self::FenceMany => "inbox_fence_many",
             Self::Lease => "inbox_lease",
             Self::Done => "inbox_done",
+            Self::Answer => "inbox_answer",
         }
     }
 
@@ -84,6 +86,7 @@ impl Prepared {
             ),
             Self::Lease => lease(statements),
             Self::Done => done(statements),
+            Self::Answer => answer(statements),
         }
     }
 }
@@ -189,6 +192,14 @@ fn done(statements: &Statements) -> String {
          SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0",
         messages = statements.tables.messages,
         changes = Ending::Done.changes::<Postgres>(),
+    )
+}
+
+/// Remembers an answer with the claim of the open transaction.
+fn answer(statements: &Statements) -> String {
+    format!(
+        "(tid, text) AS UPDATE {processed} SET answer = decode($2, 'hex') WHERE ctid = $1 AND {NO_TABLE_SCAN}",
+        processed = statements.tables.processed,
     )
 }
 

@@ -62,10 +62,11 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 6
             ("message_type", NOTE, Sometimes),
             ("correlation_id", NOTE, Sometimes),
             ("payload_hash", Bytes(33), Always),
+            ("answer", PAYLOAD, Sometimes),
         ],
         keys: &[IDENTITY],
         expires_by: Some("received_at"),
-        privileges: &["SELECT", "INSERT", "DELETE"],
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     if claims_have_nonce {
         claims.columns.push(("claim_nonce", Integer(8), Always));

@@ -8,13 +8,13 @@ use super::errors::{
     ERROR, READONLY, classify, is_from_commit_hook, is_known_rollback, result_code,
 };
 use super::session::{FENCE, State};
-use crate::db::attempts;
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, Committing, Done};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::errors::ErrorClass;
 use crate::db::session::Sessions as _;
 use crate::db::stored::{Ending, StoredRows};
+use crate::db::{answer, attempts};
 
 impl Committing for Sqlite {
     async fn fence_and_commit(
@@ -35,6 +35,9 @@ impl Committing for Sqlite {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (bookkeeping_failed(error), None),
+        }
+        if let Err(error) = answer::remember::<Self>(conn, statements, done).await {
+            return (bookkeeping_failed(error), None);
         }
         for key in done.keys_with_failures() {
             if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {

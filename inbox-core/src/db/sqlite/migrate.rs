@@ -11,6 +11,7 @@ const FILES: Files = [
     include_str!("../../../migrations/sqlite/0003_waking.sql"),
     include_str!("../../../migrations/sqlite/0004_stored.sql"),
     include_str!("../../../migrations/sqlite/0005_replays.sql"),
+    include_str!("../../../migrations/sqlite/0006_answers.sql"),
 ];
 
 pub(super) async fn migrate(

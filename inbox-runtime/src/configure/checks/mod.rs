@@ -1,5 +1,6 @@
 //! What is wrong with a configuration, as far as no server has to be asked. One sentence each, with the remedy.
 
+mod answers;
 mod handlers;
 mod limits;
 mod sources;
@@ -20,7 +21,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         .map(|(name, source)| SourceFacts {
             name: name.clone(),
             id_sources: source.id_sources(),
-            id_scope: config.scope_of(name),
+            id_scope: config.scope_of(name, &**source),
             problems: source.problems(),
             reservations: source.reservations(),
         })
@@ -34,6 +35,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     [
         handlers::handlers(&specs, &names, Db::ISOLATION_LEVELS, Db::NAME),
         state(config),
+        answers::problems(config),
         unknown_sources(config, &names),
         limits::retention(settings.retention),
         config

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{DeadLetterReason, ErrorClass, HandlerError, InboxDatabase};
+use inbox_core::{DeadLetterReason, ErrorClass, HandlerError, InboxDatabase, Peer};
 
 use super::park::{park, wait};
 use super::{dead_letter, pause};
@@ -31,7 +31,10 @@ pub(super) async fn spend<Db: InboxDatabase>(
         return dead_letter::give_up(worker, handler, member, reason, &failure.text).await;
     };
     let is_long = delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.longest_delay_in_memory);
-    if is_wakeable && is_long && member.job.receipt.stored_for().is_none() {
+    // A later try that the handler asked for is no error of which a sender should hear.
+    let spares_sender =
+        member.job.peer() == Peer::Sender && matches!(failure.kind, FailureKind::Handler(Some(_)));
+    if spares_sender || (is_wakeable && is_long && member.job.receipt.stored_for().is_none()) {
         return park(worker, handler, member, delay).await;
     }
     wait(worker, handler, member, delay, Retry::Failed(delay)).await

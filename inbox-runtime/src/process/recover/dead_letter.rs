@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use inbox_core::{
     ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom,
-    InboxDatabase, Known, MessageId, OnDeadLetter, Session,
+    InboxDatabase, Known, MessageId, OnDeadLetter, Peer, Reply, Session,
 };
 
 use super::pause::{unless_for_another_version, unless_paused};
@@ -12,7 +12,7 @@ use super::reclaim::{commit_without_claim, reclaim, try_claim};
 use crate::model::{Context, Finished, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Event;
 use crate::process::worker::{
-    Jobs, Member, Refusal, Worker, guarded, record, report_collision, statement, storing,
+    Jobs, Member, Refusal, Worker, guarded, record, report_collision, send_back, statement, storing,
 };
 use crate::wait::Taken;
 
@@ -155,6 +155,12 @@ pub(crate) async fn refuse<Db: InboxDatabase>(
     why: Refusal,
 ) -> Jobs<Db> {
     let outcome = match why {
+        Refusal::NoId(problem) if job.peer() != Peer::Broker => {
+            Err(send_back(&mut job, Reply::Invalid(problem.to_string())))
+        }
+        Refusal::NoHandler(text) if job.peer() == Peer::Client => {
+            Err(send_back(&mut job, Reply::Invalid(text)))
+        }
         Refusal::NoHandler(text) => {
             unclaimed(
                 worker,

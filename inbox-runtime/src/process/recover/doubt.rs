@@ -2,12 +2,12 @@
 //!
 //! The claims of a transaction are committed together or not at all, so one stands for all.
 
-use inbox_core::{FailureText, FoundClaim, InboxDatabase, Session};
+use inbox_core::{FailureText, FoundClaim, InboxDatabase, Peer, Reply, Session};
 
 use super::dead_letter;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Finished, Outcome, Retry};
-use crate::process::worker::{Group, Worker, statement};
+use crate::process::worker::{Group, Worker, send_back, statement};
 
 const READING: &str = "reading the claim";
 
@@ -85,6 +85,10 @@ pub(super) async fn report_committed<Db: InboxDatabase>(
             continue;
         }
         match dead_letter::handler_committed(worker, member, failure).await {
+            Ok(_) if member.job.peer() == Peer::Client => {
+                let refused = send_back(&mut member.job, Reply::Failed);
+                member.leave(refused);
+            }
             Ok(_) => member.job.in_doubt = None,
             Err(retry) => member.leave(retry),
         }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_core::{DeadLetterReason, ErrorClass, FoundClaim, InboxDatabase};
+use inbox_core::{DeadLetterReason, ErrorClass, FoundClaim, InboxDatabase, Peer};
 
 use super::park::wait;
-use super::{attempt, dead_letter, doubt, pause, witness};
+use super::{attempt, client, dead_letter, doubt, pause, witness};
 use crate::model::{Job, Outcome, Registered, Retry};
 use crate::process::worker::{Failure, FailureKind, Group, Member, Worker};
 use crate::wait::backoff;
@@ -121,6 +121,7 @@ async fn judge<Db: InboxDatabase>(
             );
             return Err(Retry::Infrastructure(Some(MISCONFIGURED_DELAY)));
         }
+        _ if job.peer() == Peer::Client => return Err(client::failed(job, failure)),
         (_, FailureKind::Rejected) => {
             pause::unless_paused(job, &failure.text)?;
             let reason = DeadLetterReason::Rejected;

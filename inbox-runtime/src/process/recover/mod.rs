@@ -1,6 +1,7 @@
 //! What becomes of messages whose transaction did not succeed: tried again, parked, or a dead letter.
 
 mod attempt;
+mod client;
 mod dead_letter;
 mod doubt;
 mod failure;
@@ -11,7 +12,7 @@ mod witness;
 
 use std::time::Instant;
 
-use inbox_core::{FailureText, FoundClaim, InboxDatabase};
+use inbox_core::{FailureText, FoundClaim, InboxDatabase, Peer};
 
 pub(super) use self::dead_letter::{other_payload, refuse};
 use crate::model::{Outcome, Retry};
@@ -25,10 +26,16 @@ pub(super) async fn recover<Db: InboxDatabase>(
 ) -> Outcome {
     worker.put_back_next();
     let (handler, member) = group.first();
+    let has_client = member.job.peer() == Peer::Client;
     match abort {
         Abort::Retry(retry) => Err(retry),
         Abort::Failed(failure) => failure::failed(worker, group, &failure).await,
         Abort::UnknownCommit(error) => doubt::unknown_commit(worker, group, &error).await,
+        Abort::Barred(why, session) if has_client => {
+            worker.roll_back(*session).await;
+            Err(client::barred(&mut member.job, &why))
+        }
+        Abort::Collision if has_client => Err(client::collision(&mut member.job)),
         Abort::Barred(Barred::DeadLetter, session) => {
             dead_letter::blocked(worker, handler, member, *session).await
         }

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use inbox_core::{Counted, InboxDatabase, Isolation, Session};
+use inbox_core::{Counted, InboxDatabase, Isolation, Peer, Session};
 
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
@@ -91,9 +91,13 @@ async fn insert_claims<Db: InboxDatabase>(
     let claimed = match worker.claimed_ahead.take() {
         Some((session, answers)) => worker.check_claims(session, answers).await,
         None => {
-            let begin = match start {
-                Start::Ordinary => &group.handler.begin,
-                Start::Suspect => &group.handler.begin_exclusive,
+            // A client hears at once that a copy is in work. The lock of a single writer says nothing of copies.
+            let is_awaited =
+                group.members[0].job.peer() == Peer::Client && Db::MAX_CONCURRENCY != Some(1);
+            let begin = if is_awaited || start == Start::Suspect {
+                &group.handler.begin_impatient
+            } else {
+                &group.handler.begin
             };
             let claims = group.claims(worker.cx);
             worker.begin(begin, &claims).await

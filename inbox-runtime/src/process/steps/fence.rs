@@ -4,10 +4,12 @@
 //! Here is what has to be proven, and what each answer says about the handler.
 
 use inbox_core::{
-    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease, Session,
+    Answer, ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease,
+    Session,
 };
 use smallvec::SmallVec;
 
+use super::answer;
 use crate::model::Stored;
 use crate::process::worker::{Failure, FailureKind, Group};
 
@@ -15,6 +17,7 @@ pub(crate) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
     /// Of the stored messages that it marks as done, which proves that it still has them.
     leases: Vec<Lease>,
+    answer: Option<&'a Answer>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
     has_counts: bool,
@@ -32,6 +35,7 @@ pub(crate) fn fence<'a, Db: InboxDatabase>(
             .map(|member| member.key(&group.handler))
             .collect(),
         leases: done_rows(group).map(|row| row.lease).collect(),
+        answer: answer::noted(group),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()
@@ -58,6 +62,7 @@ impl<'a> Fence<'a> {
             claims: SmallVec::from_buf([claim]),
             isolation,
             leases: Vec::new(),
+            answer: None,
             has_counts: false,
             swallowed: session.last_statement_error().map(str::to_owned),
         }
@@ -68,6 +73,7 @@ impl<'a> Fence<'a> {
         Done {
             keys: &self.claims,
             leases: &self.leases,
+            answer: self.answer,
             have_failures: self.has_counts,
             isolation: self.isolation,
             is_durable,

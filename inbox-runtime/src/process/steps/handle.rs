@@ -8,10 +8,11 @@ use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use inbox_core::{
-    CallError, ErrorClass, FailureText, HandlerSpec, InboxDatabase, Incoming, Session,
+    Answer, CallError, ErrorClass, FailureText, HandlerSpec, InboxDatabase, Incoming, Session,
 };
 use tracing::{Instrument as _, Span};
 
+use super::answer;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Registered, Retry};
 use crate::observe::Step;
@@ -92,7 +93,7 @@ pub(crate) async fn call_once<Db: InboxDatabase>(
     message: Incoming<'_>,
 ) -> Result<(), Failure> {
     let called = call(cx, handler, session, &[message]).await;
-    called.map_err(|unhandled| match unhandled {
+    called.map(drop).map_err(|unhandled| match unhandled {
         Unhandled::Failed(failure) => failure,
         Unhandled::Undecodable(text) => Failure::of_handler(text.as_str()),
         Unhandled::SomeUndecodable(_) => Failure::of_handler("the payload cannot be decoded"),
@@ -122,7 +123,7 @@ async fn call_with_all<Db: InboxDatabase>(
     );
     let called = call(cx, handler, session, &batch).instrument(span).await;
     group.reach(cx, Step::AfterHandler);
-    called
+    called.map(drop)
 }
 
 /// Soon after a failure each message has a savepoint, so that the next one that fails leaves the others alone.
@@ -160,7 +161,7 @@ async fn call_with_each<Db: InboxDatabase>(
                 handler.sharing.note_failure();
                 member.leave(Retry::ALONE);
             }
-            called => called?,
+            called => answer::note(&mut member.job, called?).map_err(Unhandled::Failed)?,
         }
     }
     Ok(())
@@ -195,11 +196,11 @@ async fn call<Db: InboxDatabase>(
     handler: &Registered<Db>,
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
-) -> Result<(), Unhandled> {
+) -> Result<Option<Answer>, Unhandled> {
     // Set before the handler is dropped, so that a panic in that drop does not hide it.
     let mut interrupted = Ok(());
     let calling = async {
-        let mut returned = Ok(());
+        let mut returned = Ok(None);
         {
             let running = pin!(handler.function.call(messages, session.tx()));
             tokio::select! {

@@ -4,6 +4,7 @@
 //! `ahead` lets two transactions share a round trip.
 
 mod ahead;
+mod answer;
 mod claim;
 mod commit;
 mod fence;

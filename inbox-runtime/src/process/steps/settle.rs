@@ -48,7 +48,7 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         Status::Open => return Next::Requeue,
         Status::Waiting { until, why } => (until, why),
     };
-    if why == Retry::CutOff {
+    if matches!(why, Retry::CutOff | Retry::Refused) {
         return Next::HandBack(None);
     }
     // Its time in hand keeps a paused consumer from racing through its backlog. Then it makes room for a good one.

@@ -1,8 +1,9 @@
 //! Duplicates are skipped, after a look at the claim that exists: is it there, and is it of the same payload?
 
-use inbox_core::{ClaimKey, Existing, InboxDatabase, PayloadHash, Session};
+use inbox_core::{ClaimKey, Existing, InboxDatabase, PayloadHash, Peer, Session};
 
 use super::ahead::{NextClaims, hand_over, look_ahead};
+use super::answer;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Finished, Retry};
 use crate::process::worker::{Abort, Group, Worker, infrastructure, report_collision, statement};
@@ -32,6 +33,9 @@ pub(crate) async fn skip<Db: InboxDatabase>(
         return Err(Retry::Infrastructure(None).into());
     }
     compare(worker.cx, group, existing)?;
+    if group.members[0].job.peer() == Peer::Client {
+        Box::pin(answer::recall(worker, group)).await?;
+    }
     Ok(Finished::Duplicate)
 }
 
@@ -82,7 +86,7 @@ fn compare<Db: InboxDatabase>(
         if !PayloadHash::of(&member.job.envelope.payload).contradicts(payload_hash.as_deref()) {
             continue;
         }
-        if !cx.settings.dead_letter_collisions {
+        if !cx.settings.dead_letter_collisions && member.job.peer() != Peer::Client {
             report_collision(&member.job, key, "was processed before");
         } else if is_single {
             return Err(Abort::Collision);

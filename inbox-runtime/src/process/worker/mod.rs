@@ -10,7 +10,8 @@ mod verdicts;
 pub(super) use abort::{Abort, Barred, Failure, FailureKind, Refusal};
 pub(super) use group::{Answers, Group, Jobs, Member, State};
 pub(super) use report::{
-    guarded, infrastructure, lease_lost, not_stored, record, report_collision, statement, storing,
+    guarded, infrastructure, lease_lost, not_stored, record, report_collision, send_back,
+    statement, storing,
 };
 pub(super) use state::{RELEASE_AFTER, Worker};
 pub(crate) use verdicts::hand_back;

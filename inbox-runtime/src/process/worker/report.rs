@@ -1,6 +1,6 @@
 //! Counts and logs what happens on the way.
 
-use inbox_core::{ClaimKey, FailureText, InboxDatabase, MessageId};
+use inbox_core::{ClaimKey, FailureText, InboxDatabase, MessageId, Peer, Reply};
 
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Finished, Job, Outcome, Retry};
@@ -22,6 +22,7 @@ pub(crate) fn record<Db: InboxDatabase>(
         Err(Retry::Failed(_)) => ("retry", None),
         Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
         Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
+        Err(Retry::Refused) => ("refused", None),
         Err(Retry::Paused) => ("paused", None),
         Err(Retry::Infrastructure(_) | Retry::LostConnection) => {
             ("undecided", Some(Event::Infrastructure))
@@ -50,6 +51,16 @@ pub(crate) fn record<Db: InboxDatabase>(
         }
     );
     job.record(outcome);
+}
+
+/// Leaves a message with the peer that waits for it. Nothing is written.
+pub(crate) fn send_back<Db: InboxDatabase>(job: &mut Job<Db>, reply: Reply) -> Retry {
+    // A client reads its reply. What a sender is told, nobody may ever look at.
+    if job.peer() == Peer::Sender {
+        tracing::warn!(source = job.route.source, why = ?reply, "a message was refused");
+    }
+    job.reply = Some(Box::new(reply));
+    Retry::Refused
 }
 
 /// A success shows that neither its source nor its handler refuses everything.

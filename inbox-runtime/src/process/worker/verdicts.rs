@@ -19,7 +19,8 @@ type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Verdict); 1]>;
 
 /// Acks and removes all `jobs`.
 pub(super) async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
-    let closed = jobs.drain(..).filter_map(|job| {
+    let closed = jobs.drain(..).filter_map(|mut job| {
+        send_reply(&mut job);
         let (receipt, verdict) = job.receipt.close(Verdict::Ack)?;
         if verdict == Verdict::Ack {
             let id = job.envelope.id.as_deref().unwrap_or_default();
@@ -37,13 +38,20 @@ pub(crate) async fn hand_back<Db: InboxDatabase>(
     delay: Option<Duration>,
 ) -> usize {
     let count = jobs.len();
-    let closed = jobs.into_iter().filter_map(|job| {
+    let closed = jobs.into_iter().filter_map(|mut job| {
+        send_reply(&mut job);
         let (receipt, verdict) = job.receipt.close(Verdict::HandBack { delay })?;
         Some((job.route, receipt, verdict))
     });
     let closed = closed.collect();
     settle_all(closed).await;
     count
+}
+
+fn send_reply<Db: InboxDatabase>(job: &mut Job<Db>) {
+    if let Some(reply) = job.reply.take() {
+        job.receipt.settle.reply(&job.receipt.token, *reply);
+    }
 }
 
 /// One call for each run of deliveries of the same assignment.

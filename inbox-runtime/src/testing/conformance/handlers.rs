@@ -112,7 +112,7 @@ impl Handler for Bill {
                     return Err(failed(failure));
                 }
             }
-            Ok(())
+            Ok(None)
         })
     }
 }
@@ -142,7 +142,7 @@ impl Handler for Notify {
                     return Err(failed("not yet"));
                 }
             }
-            Ok(())
+            Ok(None)
         })
     }
 }
@@ -166,7 +166,7 @@ impl Handler for BillBatch {
         incoming: &'a [Incoming<'_>],
         tx: &'a mut Tx<Sqlite>,
     ) -> HandlerFuture<'a> {
-        Box::pin(bill("billing", incoming, tx))
+        Box::pin(async { bill("billing", incoming, tx).await.map(|()| None) })
     }
 }
 

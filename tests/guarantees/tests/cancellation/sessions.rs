@@ -82,6 +82,7 @@ const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> Done<'a> {
     Done {
         keys,
         leases: &[],
+        answer: None,
         have_failures: false,
         isolation: Isolation::ReadCommitted,
         is_durable: true,

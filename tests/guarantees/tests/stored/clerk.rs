@@ -146,6 +146,11 @@ impl<Db: TestDatabase> Handler for Booking<Db> {
     fn requirements(&self, _: &mut Requirements) {}
 
     fn call<'a>(&'a self, batch: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        Box::pin(async { self.book(batch, tx).await.map_err(CallError::Handler) })
+        Box::pin(async {
+            self.book(batch, tx)
+                .await
+                .map(|()| None)
+                .map_err(CallError::Handler)
+        })
     }
 }
