@@ -21,6 +21,42 @@ impl Envelope {
         self.unwrapped(|text| text)
     }
 
+    /// The payload without its `content-encoding`; borrowed if it has none.
+    ///
+    /// # Errors
+    ///
+    /// [`UnreadablePayload`] when it cannot be inflated, or [inflates to more](UnreadablePayload::is_too_large) than
+    /// `limit` bytes or 16 MiB.
+    pub fn inflated(&self, limit: usize) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+        encoding::plain_within(self, limit)
+    }
+
+    /// Checks a payload whose content type says JSON. Any other passes, and so does an empty one.
+    ///
+    /// # Errors
+    ///
+    /// [`UnreadablePayload`] when it is malformed, or nested more than 128 deep.
+    pub fn check_json(&self) -> Result<(), UnreadablePayload> {
+        if self.payload.is_empty()
+            || !self
+                .content_type
+                .as_deref()
+                .is_some_and(cloud_event::is_json)
+        {
+            return Ok(());
+        }
+        json::check(&encoding::plain(self)?)
+    }
+
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](Self::body), if there is exactly one.
+    #[must_use]
+    pub fn text_at(&self, pointer: &str) -> Option<String> {
+        match self.find(pointer) {
+            Ok(Some(Found::Text(text))) => Some(text),
+            _ => None,
+        }
+    }
+
     /// Whether the content type says that the payload is a CloudEvent in structured JSON mode
     /// (CloudEvents 1.0.2, HTTP and AMQP bindings, "structured content mode").
     #[must_use]

@@ -135,7 +135,7 @@ impl Data {
     }
 }
 
-fn is_json(media_type: &str) -> bool {
+pub(super) fn is_json(media_type: &str) -> bool {
     let mut parts = essence(media_type.as_bytes()).rsplit(|byte| matches!(byte, b'/' | b'+'));
     parts
         .next()

@@ -13,10 +13,17 @@ use super::json;
 pub const CONTENT_ENCODING: &str = "content-encoding";
 
 /// For all layers together. A megabyte of gzip can hold a gigabyte.
-const MAX_INFLATED_MIB: usize = 16;
+const MAX_INFLATED: usize = 16 << 20;
 
 /// The payload as it was before its producer compressed it.
 pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+    plain_within(envelope, MAX_INFLATED)
+}
+
+pub(super) fn plain_within(
+    envelope: &Envelope,
+    limit: usize,
+) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
     let mut bytes = Cow::Borrowed(&*envelope.payload);
     if envelope.headers.get(CONTENT_ENCODING).is_none() || bytes.is_empty() {
         return Ok(bytes);
@@ -25,12 +32,13 @@ pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayl
     // Spring AMQP writes `gzip:UTF-8`.
     let encodings = lists.flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
     let encodings: Vec<_> = encodings.map(<[u8]>::trim_ascii).collect();
-    let mut room = MAX_INFLATED_MIB << 20;
+    let limit = limit.min(MAX_INFLATED);
+    let mut room = limit;
     for encoding in encodings.into_iter().rev() {
         let encoding = String::from_utf8_lossy(encoding).to_ascii_lowercase();
         let inflated = match encoding.as_str() {
-            "gzip" | "x-gzip" => inflate(MultiGzDecoder::new(&*bytes), &mut room),
-            "deflate" => inflate(ZlibDecoder::new(&*bytes), &mut room),
+            "gzip" | "x-gzip" => inflate(MultiGzDecoder::new(&*bytes), room),
+            "deflate" => inflate(ZlibDecoder::new(&*bytes), room),
             "br" | "brotli" | "bzip2" | "compress" | "x-compress" | "lz4" | "lzma" | "snappy"
             | "xz" | "zip" | "zlib" | "zstd" | "aes128gcm" | "base64" | "quoted-printable" => {
                 Err("only `gzip` and `deflate` can be read".to_owned())
@@ -39,7 +47,13 @@ pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayl
             _ => continue,
         };
         match inflated {
-            Ok(inflated) => bytes = Cow::Owned(inflated),
+            Ok(inflated) if inflated.len() > room => {
+                return Err(UnreadablePayload::too_large(limit));
+            }
+            Ok(inflated) => {
+                room -= inflated.len();
+                bytes = Cow::Owned(inflated);
+            }
             // Bridges inflate and leave the header.
             Err(_) if json::read::<IgnoredAny>(&bytes).is_ok() => break,
             Err(why) => {
@@ -53,14 +67,12 @@ pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayl
     Ok(bytes)
 }
 
-fn inflate(decoder: impl Read, room: &mut usize) -> Result<Vec<u8>, String> {
+/// Stops one byte beyond `room`.
+fn inflate(decoder: impl Read, room: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     decoder
-        .take(*room as u64 + 1)
+        .take(room as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("it cannot be inflated ({error})"))?;
-    *room = room
-        .checked_sub(bytes.len())
-        .ok_or_else(|| format!("it inflates to more than the limit of {MAX_INFLATED_MIB} MiB"))?;
     Ok(bytes)
 }

@@ -104,11 +104,34 @@ impl fmt::Debug for Envelope {
 
 /// Why a payload cannot be read. The text quotes nothing of the payload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct UnreadablePayload(String);
+#[error("{why}")]
+pub struct UnreadablePayload {
+    why: String,
+    is_too_large: bool,
+}
 
 impl UnreadablePayload {
     pub(super) fn new(why: impl Into<String>) -> Self {
-        Self(why.into())
+        Self {
+            why: why.into(),
+            is_too_large: false,
+        }
+    }
+
+    pub(super) fn too_large(limit: usize) -> Self {
+        let limit = match limit % (1 << 20) {
+            0 => format!("{} MiB", limit >> 20),
+            _ => format!("{limit} bytes"),
+        };
+        Self {
+            why: format!("it inflates to more than the limit of {limit}"),
+            is_too_large: true,
+        }
+    }
+
+    /// Whether it inflates to more than the limit.
+    #[must_use]
+    pub const fn is_too_large(&self) -> bool {
+        self.is_too_large
     }
 }

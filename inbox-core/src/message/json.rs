@@ -2,12 +2,15 @@
 
 use std::marker::PhantomData;
 
-use serde::de::{Deserialize, DeserializeSeed};
+use serde::de::{Deserialize, DeserializeSeed, IgnoredAny};
 
 use super::envelope::UnreadablePayload;
 
 /// RFC 8259, section 8.1, lets a reader ignore it, and .NET writes it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Where serde_json stops decoding.
+const MAX_DEPTH: usize = 128;
 
 pub(super) fn read<'a, T: Deserialize<'a>>(document: &'a [u8]) -> Result<T, UnreadablePayload> {
     read_with(document, PhantomData)
@@ -22,6 +25,29 @@ pub(super) fn read_with<'a, Seed: DeserializeSeed<'a>>(
     seed.deserialize(&mut reader)
         .and_then(|value| reader.end().map(|()| value))
         .map_err(|error| explain(document, &error))
+}
+
+/// Skips the values instead of decoding them, which would refuse `1e999` or half an emoji in a member that no handler
+/// reads. Skipping knows no limit of depth, so that is counted here.
+pub(super) fn check(document: &[u8]) -> Result<(), UnreadablePayload> {
+    read::<IgnoredAny>(document)?;
+    let (mut bytes, mut depth, mut in_string) = (document.iter(), 0, false);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            _ if in_string => {}
+            b'[' | b'{' if depth == MAX_DEPTH => {
+                return Err(UnreadablePayload::new(format!(
+                    "it is nested more than {MAX_DEPTH} deep"
+                )));
+            }
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth -= 1,
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Names what was sent instead of JSON, of which the parser says only "expected value".
