@@ -9,6 +9,7 @@
 //! 7. [Retention](retention): how long a message is remembered.
 //! 8. [Databases](databases): tables, durability, poolers, what differs between them.
 //! 9. [Running in production](production): start, shutdown, monitoring, all settings.
+//! 10. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
 //!
 //! The [glossary] explains the words.
 
@@ -19,6 +20,7 @@
         feature = "postgres",
         feature = "rabbitmq",
         feature = "cron",
+        feature = "webhooks",
         feature = "kafka",
         feature = "nats"
     )
@@ -50,6 +52,9 @@ pub mod databases {}
 
 #[doc = include_str!("../docs/guide/9-production.md")]
 pub mod production {}
+
+#[doc = include_str!("../docs/guide/10-webhooks.md")]
+pub mod webhooks {}
 
 #[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}

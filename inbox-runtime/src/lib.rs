@@ -57,6 +57,7 @@
 //! | `nats` | no | [`brokers::Nats`], without encryption |
 //! | `nats-tls` | no | encrypted connections to NATS, with the `ring` provider of rustls |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
+//! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
 //! | `testing` | no | [`testing`]: stop or observe the path at each numbered step |
 //! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -7,6 +7,7 @@
 //! | `Kafka` | `kafka` | Apache Kafka, as a member of a consumer group |
 //! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
 //! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
+//! | `webhooks::Webhook` | `webhooks` | HTTP requests: webhooks, and idempotent endpoints of your own API |
 //!
 //! An adapter implements [`Source`](inbox_core::Source), [`Deliveries`](inbox_core::Deliveries) and
 //! [`Settle`](inbox_core::Settle); the rest of the runtime knows nothing else of it.
@@ -27,6 +28,9 @@ mod memory;
 mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "webhooks")]
+#[cfg_attr(docsrs, doc(cfg(feature = "webhooks")))]
+pub mod webhooks;
 
 #[cfg(feature = "cron")]
 #[cfg_attr(docsrs, doc(cfg(feature = "cron")))]

@@ -1,0 +1,212 @@
+//! Requests that wait for their verdict, and the assignments that deliver them.
+//!
+//! A request is here exactly as long as its peer waits, so nothing piles up while the runtime stands still.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::{
+    Assignment, Deliveries, Delivery, Envelope, Reply, Settle, SettleError, SettleToken,
+    SourceError, Verdict,
+};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+
+use crate::brokers::common::{lock, next_token};
+
+/// How long a request waits for the source to open: server and inbox start side by side.
+const OPENING: Duration = Duration::from_secs(1);
+
+type Outcome = (Verdict, Option<Reply>);
+
+/// The requests of one endpoint, by their tokens.
+#[derive(Default)]
+pub(super) struct Requests {
+    state: Mutex<State>,
+    arrived: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queued: BTreeMap<u64, (Envelope, oneshot::Sender<Outcome>)>,
+    delivered: BTreeMap<u64, Delivered>,
+    last_delivered: u64,
+    /// Assignments that still take requests.
+    takers: usize,
+}
+
+struct Delivered {
+    peer: oneshot::Sender<Outcome>,
+    reply: Option<Reply>,
+    /// Its place in the prefetch, which also says whose it is.
+    slot: OwnedSemaphorePermit,
+}
+
+impl Requests {
+    /// Waits for the verdict; `None` if no assignment is there to give one. Dropping the future voids the delivery.
+    pub(super) async fn submit(&self, envelope: Envelope) -> Option<Outcome> {
+        let (peer, mut outcome) = oneshot::channel();
+        let (waiting, is_open) = {
+            let mut state = lock(&self.state);
+            let number = next_token().number();
+            state.queued.insert(number, (envelope, peer));
+            (
+                Waiting {
+                    requests: self,
+                    number,
+                },
+                state.takers > 0,
+            )
+        };
+        self.arrived.notify_waiters();
+        if !is_open {
+            if let Ok(outcome) = tokio::time::timeout(OPENING, &mut outcome).await {
+                return outcome.ok();
+            }
+            let mut state = lock(&self.state);
+            if state.takers == 0 {
+                state.queued.remove(&waiting.number);
+            }
+        }
+        outcome.await.ok()
+    }
+
+    pub(super) fn open(self: &Arc<Self>, prefetch: NonZeroUsize) -> Assignment {
+        lock(&self.state).takers += 1;
+        let session = Arc::new(Session {
+            requests: Arc::clone(self),
+            slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
+        });
+        Assignment {
+            deliveries: Box::new(Taker(Arc::clone(&session))),
+            settle: session,
+        }
+    }
+}
+
+/// Takes a request out when its peer waits no longer.
+struct Waiting<'a> {
+    requests: &'a Requests,
+    number: u64,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut state = lock(&self.requests.state);
+        state.queued.remove(&self.number);
+        state.delivered.remove(&self.number);
+    }
+}
+
+struct Taker(Arc<Session>);
+
+impl Taker {
+    fn close(&mut self) {
+        let Session { requests, slots } = &*self.0;
+        if slots.is_closed() {
+            return;
+        }
+        slots.close();
+        let mut state = lock(&requests.state);
+        state.takers -= 1;
+        if state.takers == 0 {
+            state.queued.clear();
+        }
+    }
+}
+
+#[async_trait]
+impl Deliveries for Taker {
+    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
+        let Session { requests, slots } = &*self.0;
+        let Ok(slot) = Arc::clone(slots).acquire_owned().await else {
+            return Ok(None);
+        };
+        loop {
+            let arrived = requests.arrived.notified();
+            {
+                let mut state = lock(&requests.state);
+                if let Some((number, (envelope, peer))) = state.queued.pop_first() {
+                    let reply = None;
+                    state
+                        .delivered
+                        .insert(number, Delivered { peer, reply, slot });
+                    state.last_delivered = number;
+                    return Ok(Some(Delivery::new(envelope, SettleToken::new(number))));
+                }
+            }
+            arrived.await;
+        }
+    }
+
+    async fn stop(&mut self) {
+        self.close();
+    }
+}
+
+impl Drop for Taker {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+struct Session {
+    requests: Arc<Requests>,
+    /// Closed when the assignment is stopped.
+    slots: Arc<Semaphore>,
+}
+
+impl Session {
+    fn owns(&self, request: &Delivered) -> bool {
+        Arc::ptr_eq(request.slot.semaphore(), &self.slots)
+    }
+
+    fn settle_one(&self, number: u64, verdict: Verdict) -> Result<(), SettleError> {
+        let mut state = lock(&self.requests.state);
+        let is_foreign = state
+            .delivered
+            .get(&number)
+            .is_some_and(|request| !self.owns(request));
+        if is_foreign || number > state.last_delivered {
+            return Err(SettleError::Gone);
+        }
+        let request = state.delivered.remove(&number);
+        drop(state);
+        // That a peer has left is ordinary, and leaves nothing to do.
+        if let Some(request) = request {
+            let _ = request.peer.send((verdict, request.reply));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Settle for Session {
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        verdicts
+            .into_iter()
+            .map(|(token, verdict)| self.settle_one(token.number(), verdict))
+            .collect()
+    }
+
+    fn reply(&self, token: &SettleToken, reply: Reply) {
+        let mut state = lock(&self.requests.state);
+        if let Some(request) = state.delivered.get_mut(&token.number()) {
+            request.reply = Some(reply);
+        }
+    }
+
+    fn is_void(&self, token: &SettleToken) -> bool {
+        let state = lock(&self.requests.state);
+        !state.delivered.contains_key(&token.number())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let mut state = lock(&self.requests.state);
+        state.delivered.retain(|_, request| !self.owns(request));
+    }
+}

@@ -1,0 +1,73 @@
+//! Identifies a request to an idempotent endpoint (draft-ietf-httpapi-idempotency-key-header).
+
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::http::uri::PathAndQuery;
+use inbox_core::Envelope;
+use sha2::{Digest as _, Sha256};
+
+use super::response::Refusal;
+
+/// The header in which the handler of an idempotent endpoint finds the caller's name. A client cannot set it.
+pub const CALLER: &str = "inbox-caller";
+
+/// The header in which the handler of an idempotent endpoint finds path and query, whole and not decoded:
+/// `/v1/accounts/7/payments?notify=1`. A client cannot set it.
+pub const PATH: &str = "inbox-path";
+
+const LONGEST_KEY: usize = 255;
+
+/// An envelope with id, type, [`CALLER`] and [`PATH`].
+pub(super) fn identify(request: &Parts, caller: Option<String>) -> Result<Envelope, Refusal> {
+    let Some(caller) = caller.filter(|name| !name.is_empty()) else {
+        return Err(Refusal::new(
+            StatusCode::UNAUTHORIZED,
+            "the caller is not known",
+        ));
+    };
+    let key = key(request).ok_or_else(|| {
+        Refusal::invalid(format!("send one header `Idempotency-Key` with 1 to {LONGEST_KEY} ASCII characters, such as a UUID"))
+    })?;
+    let method = request.method.as_str();
+    let path = request
+        .uri
+        .path_and_query()
+        .map_or("", PathAndQuery::as_str);
+    // Claims are stored under this id, so its form must not change. The lengths keep (`ab`, `c`) and (`a`, `bc`) apart.
+    let mut id = Sha256::new();
+    for part in [&caller, method, path, &key] {
+        id.update((part.len() as u64).to_be_bytes());
+        id.update(part);
+    }
+    Ok(Envelope::default()
+        .id(hex::encode(id.finalize()))
+        .message_type(method)
+        .header(CALLER, caller)
+        .header(PATH, path.to_owned()))
+}
+
+/// The draft wants the key in quotes, and most clients send it bare.
+fn key(request: &Parts) -> Option<String> {
+    let mut values = request.headers.get_all("idempotency-key").iter();
+    let text = values.next()?.to_str().ok()?;
+    let key = match text.strip_prefix('"') {
+        Some(rest) => unquoted(rest)?,
+        None => text.to_owned(),
+    };
+    let is_usable = !key.trim().is_empty() && key.len() <= LONGEST_KEY;
+    (is_usable && values.next().is_none()).then_some(key)
+}
+
+/// A string of RFC 8941, section 3.3.3, from behind its first quote.
+fn unquoted(rest: &str) -> Option<String> {
+    let (mut characters, mut text) = (rest.chars(), String::new());
+    loop {
+        text.push(match characters.next()? {
+            '"' => return characters.next().is_none().then_some(text),
+            '\\' => characters
+                .next()
+                .filter(|next| matches!(next, '"' | '\\'))?,
+            other => other,
+        });
+    }
+}

@@ -1,0 +1,20 @@
+//! HTTP requests as a source: webhooks, and idempotent endpoints of your own API.
+//!
+//! Start from [`Webhook`], or from the [guide](crate::guide::webhooks).
+
+mod assignment;
+mod client;
+mod message;
+mod response;
+mod route;
+mod scheme;
+mod senders;
+mod server;
+mod settings;
+mod source;
+
+pub use client::{CALLER, PATH};
+pub use scheme::{BadSignature, Scheme};
+pub use senders::{GitHub, HmacHeader, Shopify, StandardWebhooks, Stripe};
+pub use server::serve;
+pub use source::Webhook;

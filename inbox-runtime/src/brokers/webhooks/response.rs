@@ -1,0 +1,123 @@
+//! What a request is answered.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, TRANSFER_ENCODING};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use inbox_core::{Answer, Peer, Reply, UnreadablePayload, Verdict};
+
+use super::scheme::BadSignature;
+
+/// Why a request was not taken, sent as `application/problem+json` (RFC 9457).
+pub(super) struct Refusal {
+    pub(super) status: StatusCode,
+    /// It is logged, so it quotes nothing of the request.
+    pub(super) detail: String,
+    retry_after: Option<Duration>,
+}
+
+impl Refusal {
+    pub(super) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
+        Self {
+            status,
+            detail: detail.into(),
+            retry_after: None,
+        }
+    }
+
+    pub(super) fn invalid(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, detail)
+    }
+
+    pub(super) fn unavailable(detail: &str) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry_after(Duration::ZERO)
+    }
+
+    const fn retry_after(mut self, delay: Duration) -> Self {
+        self.retry_after = Some(delay);
+        self
+    }
+}
+
+impl From<BadSignature> for Refusal {
+    fn from(why: BadSignature) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, why.to_string())
+    }
+}
+
+impl From<UnreadablePayload> for Refusal {
+    fn from(why: UnreadablePayload) -> Self {
+        let status = if why.is_too_large() {
+            StatusCode::PAYLOAD_TOO_LARGE
+        } else {
+            StatusCode::BAD_REQUEST
+        };
+        Self::new(status, format!("the body cannot be read: {why}"))
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let problem = serde_json::json!({
+            "status": self.status.as_u16(),
+            "title": self.status.canonical_reason(),
+            "detail": self.detail,
+        });
+        let retry_after = self.retry_after.map(|delay| {
+            let seconds = delay
+                .as_secs()
+                .saturating_add(u64::from(delay.subsec_nanos() > 0));
+            [(RETRY_AFTER, HeaderValue::from(seconds.max(1)))]
+        });
+        let content_type = [(CONTENT_TYPE, "application/problem+json")];
+        (self.status, content_type, retry_after, problem.to_string()).into_response()
+    }
+}
+
+/// The response to a request that the runtime has settled. Only an ack can make it a success.
+pub(super) fn settled(peer: Peer, verdict: Verdict, reply: Option<Reply>) -> Response {
+    let delay = match (verdict, &reply) {
+        (Verdict::Ack, Some(Reply::Answer(answer))) => return answered(answer),
+        (Verdict::Ack, _) => return StatusCode::OK.into_response(),
+        (Verdict::HandBack { delay: Some(delay) }, _) => delay,
+        _ => Duration::ZERO,
+    };
+    let refusal = match reply {
+        Some(Reply::Invalid(why)) => Refusal::invalid(why),
+        Some(Reply::Rejected) => Refusal::invalid("the request was rejected"),
+        Some(Reply::OtherPayload) => Refusal::new(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "this `Idempotency-Key` was used with another body",
+        ),
+        Some(Reply::InProgress) if peer == Peer::Client => Refusal::new(
+            StatusCode::CONFLICT,
+            "a request with this `Idempotency-Key` is in progress",
+        )
+        .retry_after(delay),
+        Some(Reply::Failed) => {
+            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the request failed").retry_after(delay)
+        }
+        _ => Refusal::unavailable("the request cannot be processed now").retry_after(delay),
+    };
+    refusal.into_response()
+}
+
+fn answered(answer: &Answer) -> Response {
+    let mut response = Response::builder().status(answer.status);
+    for (name, value) in answer.headers.iter() {
+        // The server frames the body: a wrong length would garble the connection.
+        if CONTENT_LENGTH != name && TRANSFER_ENCODING != name {
+            response = response.header(name, value);
+        }
+    }
+    match response.body(Body::from(answer.body.clone())) {
+        Ok(response) => response,
+        Err(_) => {
+            let detail = "the request was processed, but the status or a header of its answer is not valid HTTP";
+            tracing::error!(?answer, "{detail}");
+            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
+        }
+    }
+}

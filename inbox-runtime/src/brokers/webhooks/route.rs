@@ -1,0 +1,141 @@
+//! One request from its first byte to its response, within the limits of time and memory.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{OriginalUri, Request};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout};
+
+use super::assignment::Requests;
+use super::message;
+use super::response::{self, Refusal};
+use super::settings::Settings;
+use crate::brokers::common::lock;
+
+/// So much of a body is read without asking for room, so that strangers who fill it cannot keep ordinary requests out.
+const SMALL_BODY: usize = 64 << 10;
+
+/// What a waiting request counts as at least, which bounds their number.
+const LEAST_WEIGHT: usize = 16 << 10;
+
+const BETWEEN_WARNINGS: Duration = Duration::from_mins(1);
+
+pub(super) fn router<S: Clone + Send + Sync + 'static>(
+    settings: &Settings,
+    requests: Arc<Requests>,
+) -> Router<S> {
+    if !settings.has_valid_path() {
+        return Router::new();
+    }
+    let room = || Semaphore::new(settings.max_buffered.min(Semaphore::MAX_PERMITS));
+    let route = Arc::new(Route {
+        settings: settings.clone(),
+        requests,
+        arriving: room(),
+        waiting: room(),
+        warnings: Mutex::default(),
+    });
+    let handler = move |request| async move {
+        let response = route.receive(request).await;
+        response.unwrap_or_else(|refusal| route.refuse(refusal))
+    };
+    Router::new().route(&settings.path, axum::routing::on(settings.methods, handler))
+}
+
+struct Route {
+    settings: Settings,
+    requests: Arc<Requests>,
+    /// Room, in bytes, for bodies that are not verified yet.
+    arriving: Semaphore,
+    /// Room, in bytes, for requests that wait for their verdict.
+    waiting: Semaphore,
+    /// The recent ones.
+    warnings: Mutex<Vec<(StatusCode, Instant)>>,
+}
+
+impl Route {
+    async fn receive(&self, request: Request) -> Result<Response, Refusal> {
+        let settings = &self.settings;
+        let (mut request, body) = request.into_parts();
+        if let Some(OriginalUri(whole)) = request.extensions.get() {
+            request.uri = whole.clone();
+        }
+        let body = timeout(settings.body_timeout, self.read(body))
+            .await
+            .map_err(|_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body came too slowly"))??;
+        let envelope = message::envelope(settings, &request, body)?;
+
+        let weight = envelope.payload.len().max(LEAST_WEIGHT);
+        let _room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
+        let (verdict, reply) = timeout(settings.deadline, self.requests.submit(envelope))
+            .await
+            .map_err(|_| Refusal::unavailable("the request was not finished within the deadline"))?
+            .ok_or_else(|| Refusal::unavailable("the inbox is not running"))?;
+        Ok(response::settled(settings.peer(), verdict, reply))
+    }
+
+    /// Takes room for the bytes that have come, not for those that are announced.
+    async fn read(&self, mut body: Body) -> Result<Bytes, Refusal> {
+        let limit = self.settings.max_body;
+        let too_large = || {
+            Refusal::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!("the body has more than {limit} bytes"),
+            )
+        };
+        if body.size_hint().lower() > limit as u64 {
+            return Err(too_large());
+        }
+        let (mut bytes, mut room) = (Vec::new(), reserve(&self.arriving, 0)?);
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|_| Refusal::invalid("the body broke off"))?;
+            let data = frame.into_data().unwrap_or_default();
+            let length = bytes.len() + data.len();
+            if length > limit {
+                return Err(too_large());
+            }
+            if length > SMALL_BODY {
+                room.merge(reserve(&self.arriving, length - room.num_permits())?);
+            }
+            bytes.extend_from_slice(&data);
+        }
+        Ok(bytes.into_boxed_slice().into())
+    }
+
+    /// Warns once a minute per status: a wrong secret must be seen, and a stranger must not fill the log.
+    fn refuse(&self, refusal: Refusal) -> Response {
+        let (path, status, why) = (
+            &self.settings.path,
+            refusal.status.as_u16(),
+            &refusal.detail,
+        );
+        if self.is_news(refusal.status) {
+            tracing::warn!(path, status, why, "a request was refused");
+        } else {
+            tracing::debug!(path, status, why, "a request was refused");
+        }
+        refusal.into_response()
+    }
+
+    fn is_news(&self, status: StatusCode) -> bool {
+        let mut warnings = lock(&self.warnings);
+        warnings.retain(|(_, at)| at.elapsed() < BETWEEN_WARNINGS);
+        let is_news = warnings.iter().all(|(other, _)| *other != status);
+        if is_news {
+            warnings.push((status, Instant::now()));
+        }
+        is_news
+    }
+}
+
+fn reserve(room: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Refusal> {
+    room.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX))
+        .map_err(|_| Refusal::unavailable("too many requests are waiting"))
+}

@@ -1,0 +1,157 @@
+//! The settings of an endpoint, and their checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::HeaderName;
+use axum::http::request::Parts;
+use axum::routing::MethodFilter;
+use inbox_core::{IdSource, Peer};
+
+use super::scheme::Scheme;
+
+/// axum's router panics beyond this.
+const MOST_CAPTURES: usize = 25;
+
+type NameCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+
+/// Who may send requests, and how that is proven.
+#[derive(Clone)]
+pub(super) enum Access {
+    Sender(Arc<dyn Scheme>),
+    Client(Arc<NameCaller>),
+}
+
+#[derive(Clone)]
+pub(super) enum TypeFrom {
+    Header(String),
+    Pointer(String),
+}
+
+#[derive(Clone)]
+pub(super) struct Settings {
+    pub(super) path: String,
+    pub(super) access: Access,
+    pub(super) methods: MethodFilter,
+    pub(super) id_sources: Vec<IdSource>,
+    pub(super) type_from: Option<TypeFrom>,
+    pub(super) kept_headers: Vec<String>,
+    pub(super) max_body: usize,
+    pub(super) max_buffered: usize,
+    pub(super) body_timeout: Duration,
+    pub(super) deadline: Duration,
+    pub(super) redelivery_window: Duration,
+}
+
+impl Settings {
+    pub(super) fn new(path: String, access: Access) -> Self {
+        let (id_sources, days) = match &access {
+            Access::Sender(scheme) => (scheme.id_sources(), 30),
+            Access::Client(_) => (vec![IdSource::Property], 1),
+        };
+        Self {
+            path,
+            access,
+            methods: MethodFilter::POST,
+            id_sources,
+            type_from: None,
+            kept_headers: Vec::new(),
+            max_body: 1 << 20,
+            max_buffered: 64 << 20,
+            body_timeout: Duration::from_secs(10),
+            deadline: Duration::from_secs(30),
+            redelivery_window: Duration::from_hours(24 * days),
+        }
+    }
+
+    pub(super) const fn peer(&self) -> Peer {
+        match self.access {
+            Access::Sender(_) => Peer::Sender,
+            Access::Client(_) => Peer::Client,
+        }
+    }
+
+    pub(super) fn id_headers(&self) -> impl Iterator<Item = &String> {
+        self.id_sources.iter().filter_map(|place| match place {
+            IdSource::Header(name) => Some(name),
+            _ => None,
+        })
+    }
+
+    /// The headers that any setting names.
+    pub(super) fn named_headers(&self) -> impl Iterator<Item = &String> {
+        let of_type = match &self.type_from {
+            Some(TypeFrom::Header(name)) => Some(name),
+            _ => None,
+        };
+        self.id_headers().chain(of_type).chain(&self.kept_headers)
+    }
+
+    /// Allows less than axum does, which panics at what it does not allow.
+    pub(super) fn has_valid_path(&self) -> bool {
+        let made_of = |text: &str, marks: &str| {
+            text.chars()
+                .all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
+        };
+        let is_valid = |segment: &str| match segment
+            .strip_prefix('{')
+            .and_then(|rest| rest.strip_suffix('}'))
+        {
+            Some(capture) => !capture.is_empty() && made_of(capture, "_-"),
+            None => !segment.starts_with(':') && made_of(segment, "-._~%:@+=,"),
+        };
+        let path = &self.path;
+        path.starts_with('/')
+            && path.split('/').all(is_valid)
+            && path.matches('{').count() <= MOST_CAPTURES
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = match &self.access {
+            Access::Sender(scheme) => scheme.problems(),
+            Access::Client(_) if self.id_sources == [IdSource::Property] => Vec::new(),
+            Access::Client(_) => vec![
+                "with `id_from` or `id_header`, one caller could get another's answer; remove it"
+                    .to_owned(),
+            ],
+        };
+        if !self.has_valid_path() {
+            problems.push(format!(
+                "the path {:?} cannot be routed; write it like \"/hooks/stripe\" or \"/accounts/{{id}}/payments\"",
+                self.path
+            ));
+        }
+        for name in self.named_headers() {
+            if HeaderName::try_from(name).is_err() {
+                problems.push(format!(
+                    "{name:?} is not a header name; write it like \"x-event-id\""
+                ));
+            }
+        }
+        if let Some(TypeFrom::Pointer(pointer)) = &self.type_from
+            && !pointer.starts_with('/')
+        {
+            problems.push(format!(
+                "type_pointer({pointer:?}) is not a JSON pointer; begin it with `/`"
+            ));
+        }
+        if self.max_buffered < self.max_body {
+            problems.push(format!(
+                "max_buffered({}) has no room for one body of max_body({}); raise it",
+                self.max_buffered, self.max_body
+            ));
+        }
+        for (name, is_zero) in [
+            ("max_body", self.max_body == 0),
+            ("body_timeout", self.body_timeout.is_zero()),
+            ("deadline", self.deadline.is_zero()),
+        ] {
+            if is_zero {
+                problems.push(format!(
+                    "a `{name}` of zero would refuse good requests; raise it"
+                ));
+            }
+        }
+        problems
+    }
+}
