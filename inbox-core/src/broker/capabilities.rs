@@ -196,6 +196,9 @@ pub struct Learned {
     /// Settings of the broker under which messages would be lost, or not be consumed; each finding names the setting, its
     /// value and the remedy. What follows from the capabilities is found by the runtime and is not among these.
     pub problems: Vec<String>,
+    /// Risks that the broker's owner may have chosen, and what could not be checked. They refuse nothing; the runtime
+    /// logs each when it is new.
+    pub warnings: Vec<String>,
 }
 
 impl Learned {
@@ -205,6 +208,7 @@ impl Learned {
         Self {
             capabilities,
             problems: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 
@@ -212,6 +216,13 @@ impl Learned {
     #[must_use]
     pub fn problems(mut self, problems: impl IntoIterator<Item = String>) -> Self {
         self.problems.extend(problems);
+        self
+    }
+
+    /// Adds what is risky.
+    #[must_use]
+    pub fn warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
+        self.warnings.extend(warnings);
         self
     }
 }

@@ -42,8 +42,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         let demands = demands_on(&config, name, inspection.as_ref().ok());
         asking.push(async { (ask_broker(&**source, &demands).await, demands) });
     }
-    let asked = join_all(asking).await;
-    for (learned, demands) in &asked {
+    let mut asked = join_all(asking).await;
+    for (learned, demands) in &mut asked {
+        demands.warn(learned);
         problems.extend(demands.unmet(learned));
     }
     let inbox = match inspection {
@@ -130,6 +131,7 @@ fn demands_on<Db: InboxDatabase>(
             bytes: inspection.largest_payload.0,
             limited_by: inspection.largest_payload.1,
         }),
+        warned: Vec::new(),
     }
 }
 

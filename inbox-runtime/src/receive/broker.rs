@@ -25,7 +25,7 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
-    pub(crate) async fn run(self, cx: Arc<Context<Db>>) {
+    pub(crate) async fn run(mut self, cx: Arc<Context<Db>>) {
         // Only a delivery resets it: a source that opens and is lost at once keeps its back-off.
         let mut tries = 0_u32;
         while let Some(opened) = cx.unless_stopped(self.open(&cx)).await {
@@ -54,9 +54,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
     }
 
     /// Opens the source, unless its broker is now set up so that messages would be lost or processed twice.
-    async fn open(&self, cx: &Context<Db>) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
+    async fn open(
+        &mut self,
+        cx: &Context<Db>,
+    ) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
         let opening = async {
             let learned = self.source.learn(&self.demands.needs).await?;
+            self.demands.warn(&learned);
             let problems = self.demands.unmet(&learned);
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));

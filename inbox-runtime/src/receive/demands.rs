@@ -22,6 +22,8 @@ pub(crate) struct Demands {
     pub(crate) redelivery_window: Option<Duration>,
     /// The largest payload that the database stores, once that is known.
     pub(crate) storable: Option<Storable>,
+    /// The warnings of the last check.
+    pub(crate) warned: Vec<String>,
 }
 
 /// The largest payload that a database stores.
@@ -33,6 +35,16 @@ pub(crate) struct Storable {
 }
 
 impl Demands {
+    /// Logs the warnings that the last check did not have.
+    pub(crate) fn warn(&mut self, learned: &Learned) {
+        for warning in &learned.warnings {
+            if !self.warned.contains(warning) {
+                tracing::warn!(source = %self.source, "{warning}");
+            }
+        }
+        self.warned.clone_from(&learned.warnings);
+    }
+
     /// What is wrong with a source that is as its broker says.
     pub(crate) fn unmet(&self, learned: &Learned) -> Vec<String> {
         let of_broker = learned.problems.iter();
@@ -131,6 +143,7 @@ mod tests {
             handlers: vec![HandlerSpec::new("billing", "app::handler")],
             retention,
             redelivery_window: None,
+            warned: Vec::new(),
             storable: None,
         }
     }

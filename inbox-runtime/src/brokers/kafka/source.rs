@@ -378,7 +378,7 @@ Reservation::new(cluster, description)
         if self.largest_payload.is_none() {
             capabilities.largest_payload = topics.largest_payload;
         }
-        Ok(Learned::new(capabilities))
+        Ok(Learned::new(capabilities).warnings(topics.warnings))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

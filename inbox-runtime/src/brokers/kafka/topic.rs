@@ -19,6 +19,7 @@ pub(super) struct Topics {
     /// For how long a record can be read again.
     pub(super) retention: Option<Duration>,
     pub(super) largest_payload: Option<u64>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// Asks for the settings of topics.
@@ -66,11 +67,10 @@ impl Topics {
                 return;
             }
             Err(code) => {
-                return tracing::warn!(
-                    topic = name,
-                    %code,
-                    "the settings of the topic cannot be read, so its `retention.ms` is not compared with the retention"
-                );
+                return self.warnings.push(format!(
+                    "the settings of the topic `{name}` cannot be read ({code}), so its `retention.ms` is not compared with \
+                     the retention"
+                ));
             }
         };
         let value = |setting: &str| topic.get(setting).and_then(|entry| entry.value.as_deref());
@@ -79,10 +79,10 @@ impl Topics {
             Some(u64::try_from(milliseconds).map_or(Duration::MAX, Duration::from_millis))
         };
         if value("unclean.leader.election.enable") == Some("true") {
-            tracing::warn!(
-                topic = name,
-                "a fail-over can lose records before they are processed: switch `unclean.leader.election.enable` off"
-            );
+            self.warnings.push(format!(
+                "a fail-over can lose records of the topic `{name}` before they are processed: switch \
+                 `unclean.leader.election.enable` off"
+            ));
         }
         // A compacted topic keeps the last record of each key for ever.
         let is_compacted = value("cleanup.policy").is_some_and(|policy| policy.contains("compact"));

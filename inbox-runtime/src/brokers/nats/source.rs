@@ -273,7 +273,22 @@ impl Source for JetStreamSource {
         let info = self.look_up(&connection, IfMissing::Assume).await?;
         let capabilities = info.refine(self.capabilities(), self.is_extended, self.replay_window);
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), needs);
-        Ok(Learned::new(capabilities).problems(problems))
+        let mut learned = Learned::new(capabilities).problems(problems);
+        let ConsumerId { stream, name } = &self.consumer;
+        let settings = info.discarding();
+        if !settings.is_empty() {
+            learned.warnings.push(format!(
+                "the stream `{stream}` can drop messages before they are processed, by {settings:?}: keep it in files, and \
+                 let its limits refuse new messages (`discard`)"
+            ));
+        }
+        if let Some(when) = info.forgets_its_place() {
+            learned.warnings.push(format!(
+                "the consumer `{name}` forgets its place {when}, and all that the stream holds then comes again: make it \
+                 without, or keep claims for as long as the stream keeps messages"
+            ));
+        }
+        Ok(learned)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -284,22 +299,6 @@ impl Source for JetStreamSource {
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &needs);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
-        }
-        let settings = info.discarding();
-        if !settings.is_empty() {
-            tracing::warn!(
-                stream = self.consumer.stream,
-                ?settings,
-                "the stream can drop messages before they are processed: keep it in files, and let its limits refuse new \
-                 messages (`discard`)"
-            );
-        }
-        if let Some(when) = info.forgets_its_place() {
-            tracing::warn!(
-                consumer = self.consumer.name,
-                "the consumer forgets its place {when}, and all that the stream holds then comes again: make it without, \
-                 or keep claims for as long as the stream keeps messages"
-            );
         }
         let unreadable = if self.was_lost.swap(false, Ordering::Relaxed) {
             unreadable::find(&connection, &self.consumer, prefetch.get()).await

@@ -148,25 +148,24 @@ impl Queue {
         })
     }
 
-    /// Logs what may lose messages and is not refused.
-    pub(super) fn warn(&self) {
+    /// What may lose messages and is not refused.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let (name, mut warnings) = (&self.name, Vec::new());
         if let Some(refusal) = &self.refusal {
-            tracing::warn!(
-                queue = self.name,
-                refusal,
-                "the queue's settings cannot be checked, which takes the permission `configure` and a name short enough \
-                 for the server's answers: see to it that it is durable, not `auto_delete`, and has no low delivery limit"
-            );
+            warnings.push(format!(
+                "the settings of the queue `{name}` cannot be checked ({refusal}), which takes the permission `configure` \
+                 and a name short enough for the server's answers: see to it that it is durable, not `auto_delete`, and has \
+                 no low delivery limit"
+            ));
         }
         let settings = self.discarding();
         if !settings.is_empty() {
-            tracing::warn!(
-                queue = self.name,
-                ?settings,
-                "the queue can drop messages before they are processed: make it durable and without `x-expires`, and give \
-                 its limits a dead letter exchange"
-            );
+            warnings.push(format!(
+                "the queue `{name}` can drop messages before they are processed, by {settings:?}: make it durable and \
+                 without `x-expires`, and give its limits a dead letter exchange"
+            ));
         }
+        warnings
     }
 
     /// The settings by which the queue's owner lets it drop messages that were not processed.

@@ -221,7 +221,6 @@ impl RabbitMqSource {
         if let Some(problem) = queue.problem() {
             return Err(SourceError::new(problem));
         }
-        queue.warn();
         let failed = |what: &str, error: &lapin::Error| {
             SourceError::new(format!(
                 "the queue `{}` cannot be consumed: {what} ({})",
@@ -328,6 +327,7 @@ impl Source for RabbitMqSource {
         }
         let queue = self.inspect(&self.broker.connect().await?).await?;
         Ok(learned
+            .warnings(queue.warnings())
             .problems(queue.problem())
             .problems(self.limit_problem(Some(&queue), needs)))
     }

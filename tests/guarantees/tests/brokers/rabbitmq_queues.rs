@@ -227,8 +227,9 @@ async fn a_message_outlives_any_number_of_connections_and_stays_the_same() {
 async fn a_queue_that_cannot_be_checked_gets_one_warning() {
     let (log, _guard) = EventLog::of_thread();
     let queue = TestQueue::new(QueueKind::Quorum).await;
+    let sandbox = Sqlite::fresh(3).await;
     for (source, warnings) in [(queue.source(), 0), (restricted(&queue, "").await, 1)] {
-        drop(source.open(NonZeroUsize::MIN).await.unwrap());
+        billing(&sandbox, source).build().await.unwrap();
         let log = log.text();
         assert_eq!(log.matches("`configure`").count(), warnings, "{log}");
     }
