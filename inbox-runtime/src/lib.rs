@@ -56,6 +56,8 @@
 //! | `rabbitmq` | no | [`brokers::RabbitMq`] |
 //! | `nats` | no | [`brokers::Nats`], without encryption |
 //! | `nats-tls` | no | encrypted connections to NATS, with the `ring` provider of rustls |
+//! | `redis` | no | [`brokers::Redis`], without encryption |
+//! | `redis-tls` | no | encrypted connections to Redis, with rustls |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
 //! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
 //! | `testing` | no | [`testing`]: stop or observe the path at each numbered step |

@@ -13,7 +13,7 @@ const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Address and credentials for one connection to a broker, as the application's *provider* answers them.
 ///
-/// A provider is the async function given to `from_provider` of `RabbitMq`, `Nats` or `Kafka`. It is called for each new
+/// A provider is the async function given to `from_provider` of `RabbitMq`, `Nats`, `Kafka` or `Redis`. It is called for each new
 /// connection of a source or a publisher, so a changed password or address needs no restart. Connections that work are left
 /// alone.
 ///
@@ -50,7 +50,8 @@ impl Endpoint {
         self
     }
 
-    /// A token instead of user and password: that of a NATS server, or an OAuth 2 token for RabbitMQ. Kafka refuses it.
+    /// A token instead of user and password: that of a NATS server, an OAuth 2 token for RabbitMQ, or the
+    /// `requirepass` of Redis. Kafka refuses it.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::Token(token.into()));

@@ -1,5 +1,5 @@
 //! The unsettled deliveries of an assignment that polls: the room in its prefetch, and the leases that are due.
-#![cfg_attr(not(feature = "nats"), allow(dead_code))]
+#![cfg_attr(not(all(feature = "nats", feature = "redis")), allow(dead_code))]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -79,6 +79,10 @@ impl<H> Leases<H> {
 
     pub(super) const fn on_settled(&mut self) {
         self.settling = self.settling.saturating_sub(1);
+    }
+
+    pub(super) fn handles(&self) -> impl Iterator<Item = &H> {
+        self.unsettled.values().map(|lease| &lease.handle)
     }
 
     /// Calls `renew`, which returns whether it succeeded, for each lease that is at least `age` old.

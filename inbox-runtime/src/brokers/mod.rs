@@ -7,6 +7,7 @@
 //! | `Kafka` | `kafka` | Apache Kafka, as a member of a consumer group |
 //! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
 //! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
+//! | `Redis` | `redis` | consumer groups of Redis Streams: Redis 7 or newer, Valkey |
 //! | `webhooks::Webhook` | `webhooks` | HTTP requests: webhooks, and idempotent endpoints of your own API |
 //!
 //! An adapter implements [`Source`](inbox_core::Source), [`Deliveries`](inbox_core::Deliveries) and
@@ -17,7 +18,12 @@
 mod common;
 #[cfg(feature = "cron")]
 mod cron;
-#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
+#[cfg(any(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "redis"
+))]
 mod endpoint;
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -28,6 +34,8 @@ mod memory;
 mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "redis")]
+mod redis;
 #[cfg(feature = "webhooks")]
 #[cfg_attr(docsrs, doc(cfg(feature = "webhooks")))]
 pub mod webhooks;
@@ -35,7 +43,12 @@ pub mod webhooks;
 #[cfg(feature = "cron")]
 #[cfg_attr(docsrs, doc(cfg(feature = "cron")))]
 pub use cron::{Cron, Tick};
-#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
+#[cfg(any(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "redis"
+))]
 pub use endpoint::Endpoint;
 #[cfg(feature = "kafka")]
 #[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
@@ -47,3 +60,6 @@ pub use nats::{ConsumerDeclaration, DeliverFrom, JetStreamPublisher, JetStreamSo
 #[cfg(feature = "rabbitmq")]
 #[cfg_attr(docsrs, doc(cfg(feature = "rabbitmq")))]
 pub use rabbitmq::{Argument, Declaration, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource};
+#[cfg(feature = "redis")]
+#[cfg_attr(docsrs, doc(cfg(feature = "redis")))]
+pub use redis::{Redis, RedisPublisher, RedisSource};

@@ -4,6 +4,7 @@ mod kafka;
 mod lag;
 mod nats;
 mod rabbitmq;
+mod redis;
 
 use std::borrow::Cow;
 use std::num::NonZeroUsize;
@@ -23,6 +24,7 @@ pub(crate) use self::kafka::Kafka;
 pub(crate) use self::lag::lag;
 pub(crate) use self::nats::Nats;
 pub(crate) use self::rabbitmq::RabbitMq;
+pub(crate) use self::redis::Redis;
 use crate::database::{Database, Path};
 use crate::messages::in_time;
 use crate::options::Options;

@@ -121,6 +121,7 @@ async fn bench(options: &Options) -> Result<()> {
         document.table(&brokers::table::<brokers::RabbitMq>(&mut database, options).await?);
         document.table(&brokers::table::<brokers::Kafka>(&mut database, options).await?);
         document.table(&brokers::table::<brokers::Nats>(&mut database, options).await?);
+        document.table(&brokers::table::<brokers::Redis>(&mut database, options).await?);
         document.table(&brokers::lag(&mut database, options.rounds).await?);
     }
     if options.has(Part::Stored) {

@@ -15,6 +15,7 @@ pub mod nats;
 pub mod outage;
 pub mod proxy;
 pub mod rabbitmq;
+pub mod redis;
 pub mod round_trips;
 pub mod script;
 pub mod servers;

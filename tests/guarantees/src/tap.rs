@@ -24,6 +24,14 @@ pub trait Listener: Send + 'static {
     fn hear(&mut self, from: From, bytes: &[u8]);
 }
 
+/// Only passes on.
+#[derive(Debug)]
+pub struct Deaf;
+
+impl Listener for Deaf {
+    fn hear(&mut self, _from: From, _bytes: &[u8]) {}
+}
+
 /// The proxy. It goes, and every connection with it, when it is dropped.
 #[derive(Debug)]
 pub struct Tap {

@@ -8,12 +8,13 @@ use inbox_core::{BoxError, Publisher, Source};
 use inbox_guarantees::nats::{CONSUMER, TestStream};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
+use inbox_guarantees::redis;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, environment, eventually, mysql_pool, order,
     unique,
 };
-use inbox_runtime::brokers::{Endpoint, Kafka, MemoryBroker, Nats, QueueKind, RabbitMq};
+use inbox_runtime::brokers::{Endpoint, Kafka, MemoryBroker, Nats, QueueKind, RabbitMq, Redis};
 use inbox_runtime::{HandlerError, Inbox, Needs, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::{MySql, Sqlite};
@@ -105,6 +106,28 @@ async fn nats_goes_on_with_a_new_address_and_logs_no_password() {
     )
     .await;
     assert!(!log.text().contains("hunter"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn redis_goes_on_with_a_new_password_and_logs_none() {
+    let (log, _guard) = EventLog::of_thread();
+    let (stream, user) = (redis::TestStream::new().await, unique("user"));
+    let set_password = async |password| {
+        let rules = format!("reset on >{password} ~$key +@stream +eval");
+        stream.run(&format!("ACL SETUSER {user} {rules}")).await;
+        stream.run(&format!("CLIENT KILL USER {user}")).await;
+        Endpoint::new(&stream.url).user(&user, password)
+    };
+    let vault = Vault::new(set_password("hunter2").await);
+    let broker = Redis::from_provider(provider(&vault));
+    let source = broker.stream(&stream.key, redis::GROUP);
+    let publisher = (broker.publisher(), stream.key.as_str());
+    survives_a_rotation(&vault, source, publisher, set_password("hunter3@/%")).await;
+    let log = log.text();
+    assert!(
+        log.contains("allow `INFO`") && !log.contains("hunter"),
+        "{log}"
+    );
 }
 
 /// Settings of a Kafka broker that wants this password of the user `inbox`.

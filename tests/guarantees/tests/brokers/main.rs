@@ -8,5 +8,6 @@ mod kafka;
 mod nats;
 mod rabbitmq;
 mod rabbitmq_queues;
+mod redis;
 mod scene;
 mod surroundings;

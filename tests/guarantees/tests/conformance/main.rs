@@ -5,6 +5,7 @@ mod kafka;
 mod memory;
 mod nats;
 mod rabbitmq;
+mod redis;
 mod shared;
 mod wrong;
 

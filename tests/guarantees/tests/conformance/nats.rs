@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::servers::OwnServer;
-use inbox_guarantees::tap::{From, Listener, Tap};
+use inbox_guarantees::tap::{Deaf, Tap};
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
 use inbox_runtime::testing::conformance::{self, Ability, Case, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
@@ -31,13 +31,6 @@ pub(crate) struct JetStream<const EXTENDED: bool> {
     /// What the sources connect through, to be cut.
     tap: Tap,
     published: Mutex<HashSet<String>>,
-}
-
-/// Only passes on.
-struct Deaf;
-
-impl Listener for Deaf {
-    fn hear(&mut self, _from: From, _bytes: &[u8]) {}
 }
 
 impl<const EXTENDED: bool> JetStream<EXTENDED> {

@@ -1,0 +1,143 @@
+//! Entries of a stream as envelopes, and back.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use inbox_core::{Envelope, Headers};
+use redis::{FromRedisValue, ParsingError, Value};
+use serde_json::json;
+
+use crate::brokers::common::property;
+
+pub(super) const PAYLOAD: &str = "payload";
+pub(super) const MESSAGE_ID: &str = "message-id";
+const TYPE: &str = "type";
+const CONTENT_TYPE: &str = "content-type";
+const CORRELATION_ID: &str = "correlation-id";
+const KEY: &str = "key";
+
+/// The client's own type for this loses the order of fields and those that repeat.
+pub(super) struct Entry {
+    pub(super) id: String,
+    /// Names and values in turn.
+    fields: Vec<Bytes>,
+    pub(super) earlier_deliveries: u32,
+}
+
+impl FromRedisValue for Entry {
+    fn from_redis_value(value: Value) -> Result<Self, ParsingError> {
+        let (id, fields) = redis::from_redis_value(value)?;
+        Ok(Self {
+            id,
+            fields,
+            earlier_deliveries: 0,
+        })
+    }
+}
+
+impl Entry {
+    /// Whether only its id is left. No entry can be added without a field.
+    pub(super) fn is_trimmed(&self) -> bool {
+        self.fields.is_empty()
+    }
+
+    pub(super) fn added_at(&self) -> Option<SystemTime> {
+        let (milliseconds, _) = self.id.split_once('-')?;
+        UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds.parse().ok()?))
+    }
+
+    pub(super) fn envelope(&self, payload_field: &str) -> Envelope {
+        let (mut payload, mut headers) = (None, Headers::new());
+        for [name, value] in self.fields.as_chunks().0 {
+            if payload.is_none() && name == payload_field {
+                payload = Some(value.clone());
+            } else {
+                headers.push(String::from_utf8_lossy(name), value.clone());
+            }
+        }
+        let mut envelope = Envelope::new(payload.unwrap_or_else(|| as_json(&headers)));
+        envelope.id = property(&headers, MESSAGE_ID);
+        envelope.message_type = property(&headers, TYPE);
+        envelope.content_type = property(&headers, CONTENT_TYPE);
+        envelope.correlation_id = property(&headers, CORRELATION_ID);
+        envelope.key = property(&headers, KEY);
+        envelope.published_at = self.added_at();
+        envelope.headers = headers;
+        envelope
+    }
+}
+
+/// Sorted, because a producer's map may give a retry another order, which must not look like another payload.
+fn as_json(fields: &Headers) -> Bytes {
+    let members = fields
+        .iter()
+        .map(|(name, value)| match str::from_utf8(value) {
+            Ok(text) => (name, json!(text)),
+            Err(_) => (name, json!(value)),
+        });
+    let mut object: serde_json::Value = members.collect();
+    object.sort_all_objects();
+    object.to_string().into()
+}
+
+/// The fields of an entry to add. A property replaces the headers of its name.
+pub(super) fn fields(envelope: &Envelope) -> Vec<(&str, &[u8])> {
+    let mut fields = vec![(PAYLOAD, &*envelope.payload)];
+    fields.extend(envelope.headers.iter());
+    for (name, property) in [
+        (MESSAGE_ID, &envelope.id),
+        (TYPE, &envelope.message_type),
+        (CONTENT_TYPE, &envelope.content_type),
+        (CORRELATION_ID, &envelope.correlation_id),
+        (KEY, &envelope.key),
+    ] {
+        if let Some(value) = property {
+            fields.retain(|(header, _)| !header.eq_ignore_ascii_case(name));
+            fields.push((name, value.as_bytes()));
+        }
+    }
+    fields
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(fields: &[(&str, &[u8])]) -> Entry {
+        let fields = fields
+            .iter()
+            .flat_map(|(name, value)| [name.as_bytes(), value]);
+        Entry {
+            id: "2000-0".to_owned(),
+            fields: fields.map(Bytes::copy_from_slice).collect(),
+            earlier_deliveries: 0,
+        }
+    }
+
+    #[test]
+    fn no_header_takes_the_place_of_a_property_or_the_payload() {
+        let mut sent = Envelope::new("body")
+            .id("m-1")
+            .message_type("Paid")
+            .content_type("text/plain")
+            .correlation_id("c-1")
+            .key("acc-1")
+            .header("Message-Id", "m-0")
+            .header(PAYLOAD, "header");
+        let received = entry(&fields(&sent)).envelope(PAYLOAD);
+        assert_eq!(received.headers.get_str(PAYLOAD), Some("header"));
+        sent.headers = received.headers.clone();
+        sent.published_at = Some(UNIX_EPOCH + Duration::from_secs(2));
+        assert_eq!(received, sent);
+    }
+
+    #[test]
+    fn an_entry_without_the_payload_field_is_an_object_of_its_fields() {
+        let flat = entry(&[("zip", b"007"), ("data", b"\xff\x01")]);
+        assert_eq!(
+            flat.envelope(PAYLOAD).payload,
+            r#"{"data":[255,1],"zip":"007"}"#
+        );
+        assert_eq!(flat.envelope("data").payload, b"\xff\x01"[..]);
+    }
+}

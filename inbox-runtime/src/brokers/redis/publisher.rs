@@ -1,0 +1,125 @@
+//! Publishing with `XADD`.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::{Envelope, PublishError, Publisher, SourceError};
+use redis::aio::MultiplexedConnection;
+use redis::{Pipeline, RedisResult};
+use tokio::sync::Mutex;
+
+use super::broker::Redis;
+use super::message;
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
+
+/// Adds entries to streams and waits until the server has them; made by [`Redis::publisher`].
+///
+/// The destination is the key of a stream, which is made if it is missing and never trimmed. The fields are those that
+/// [`RedisSource`](super::RedisSource) reads. A message that was not confirmed counts as not published, although it may have
+/// been added; for one that was, see [what Redis can lose](Redis#what-redis-can-lose). Clones share the connection.
+#[derive(Clone)]
+pub struct RedisPublisher {
+    broker: Redis,
+    confirm_timeout: Duration,
+    connection: Arc<Mutex<Option<MultiplexedConnection>>>,
+}
+
+impl Redis {
+    /// A publisher that waits until the server has the message. Connects with its first one.
+    #[must_use]
+    pub fn publisher(&self) -> RedisPublisher {
+        RedisPublisher {
+            broker: self.clone(),
+            confirm_timeout: CONFIRM_TIMEOUT,
+            connection: Arc::default(),
+        }
+    }
+}
+
+impl RedisPublisher {
+    /// How long to wait for a connection and the server's answer. The default is 30 seconds.
+    #[must_use]
+    pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
+        self.confirm_timeout = limit;
+        self
+    }
+
+    async fn connection(&self) -> Result<MultiplexedConnection, SourceError> {
+        let mut slot = self.connection.lock().await;
+        match &*slot {
+            Some(conn) => Ok(conn.clone()),
+            None => Ok(slot
+                .insert(self.broker.connect(Duration::MAX).await?)
+                .clone()),
+        }
+    }
+
+    async fn query(&self, adds: &Pipeline) -> Result<Vec<RedisResult<()>>, SourceError> {
+        let mut answers = adds.query_async(&mut self.connection().await?).await;
+        // The client learns only now that the server has closed an idle connection. At worst this adds duplicates.
+        if answers
+            .as_ref()
+            .is_err_and(redis::RedisError::is_connection_dropped)
+        {
+            *self.connection.lock().await = None;
+            answers = adds.query_async(&mut self.connection().await?).await;
+        }
+        answers.map_err(|error| SourceError::caused("Redis did not answer", error))
+    }
+
+    /// Adds all in one round trip, and answers each.
+    async fn add(&self, stream: &str, envelopes: &[Envelope]) -> Vec<Result<(), PublishError>> {
+        if envelopes.is_empty() {
+            return Vec::new();
+        }
+        let mut adds = redis::pipe();
+        for envelope in envelopes {
+            adds.cmd("XADD")
+                .arg((stream, "*", message::fields(envelope)));
+        }
+        let limit = self.confirm_timeout;
+        let answers = tokio::time::timeout(limit, self.query(adds.ignore_errors()))
+            .await
+            .unwrap_or_else(|_| {
+                Err(SourceError::new(format!(
+                    "Redis did not answer within {limit:?}"
+                )))
+            });
+        let answers: Vec<Result<(), Unpublished>> = match answers.map_err(Arc::new) {
+            Ok(answers) => answers.into_iter().map(|answer| Ok(answer?)).collect(),
+            Err(error) => envelopes
+                .iter()
+                .map(|_| Err(error.clone().into()))
+                .collect(),
+        };
+        // After a fail-over the old primary still answers, with refusals. Whoever has the lock is connecting, or fails next.
+        if answers.iter().any(Result::is_err)
+            && let Ok(mut slot) = self.connection.try_lock()
+        {
+            *slot = None;
+        }
+        answers
+            .into_iter()
+            .map(|answer| answer.map_err(|why| why.at(stream)))
+            .collect()
+    }
+}
+
+#[async_trait]
+impl Publisher for RedisPublisher {
+    async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let answers = self.add(destination, std::slice::from_ref(envelope)).await;
+        answers.into_iter().collect()
+    }
+}
+
+impl fmt::Debug for RedisPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisPublisher")
+            .field("broker", &self.broker)
+            .field("confirm_timeout", &self.confirm_timeout)
+            .finish_non_exhaustive()
+    }
+}

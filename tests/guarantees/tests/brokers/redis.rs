@@ -1,0 +1,336 @@
+//! Redis Streams: pending entries, leases, lost groups, and the server's settings.
+
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use inbox_guarantees::redis::{GROUP, TestStream};
+use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
+use inbox_guarantees::{EventLog, Running, TestDatabase, eventually, order};
+use inbox_runtime::brokers::{Redis, RedisSource};
+use inbox_runtime::testing::Patience;
+use inbox_runtime::{Assignment, Delivery, Publisher, Source, Verdict};
+use redis::streams::StreamInfoConsumersReply;
+use sqlx::Sqlite;
+
+use super::scene::{billing, start, until_billed, until_reported};
+
+const SHORT: Duration = Duration::from_secs(1);
+
+/// A lease that no test waits out.
+const LONG: Duration = Duration::from_secs(3600);
+
+async fn open(source: RedisSource, prefetch: usize) -> Assignment {
+    let prefetch = NonZeroUsize::new(prefetch).unwrap();
+    source.open(prefetch).await.unwrap()
+}
+
+async fn expect(assignment: &mut Assignment, id: &str) -> Delivery {
+    let next = Patience::new(Duration::from_secs(60)).wait_for(assignment.deliveries.next());
+    let delivery = next.await.expect(id).unwrap().unwrap();
+    assert_eq!(delivery.envelope.id.as_deref(), Some(id));
+    delivery
+}
+
+async fn until_empty(stream: &TestStream) {
+    eventually("all is acked", || async { stream.left().await == 0 }).await;
+}
+
+/// All that passed a tap, in both directions.
+#[derive(Clone, Default)]
+struct Wire(Arc<Mutex<String>>);
+
+impl Listener for Wire {
+    fn hear(&mut self, _from: From, bytes: &[u8]) {
+        *self.0.lock().unwrap() += &String::from_utf8_lossy(bytes);
+    }
+}
+
+impl Wire {
+    async fn to(stream: &TestStream) -> (Self, Tap) {
+        let wire = Self::default();
+        (
+            wire.clone(),
+            Tap::to(stream.server(), move || wire.clone()).await,
+        )
+    }
+
+    fn count(&self, text: &str) -> usize {
+        self.0.lock().unwrap().matches(text).count()
+    }
+
+    async fn until(&self, count: usize, text: &str) {
+        eventually(text, || async { self.count(text) >= count }).await;
+    }
+}
+
+#[tokio::test]
+async fn trimmed_pending_entries_are_reported_and_the_others_billed() {
+    for (owner, lease) in [("me", LONG), ("dead", SHORT)] {
+        let (log, _guard) = EventLog::of_thread();
+        let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
+        stream.publish(&["m-1", "m-2", "m-3", "m-4", "m-5"]).await;
+        stream
+            .run(&format!("XREADGROUP GROUP $group {owner} STREAMS $key >"))
+            .await;
+        let pending = stream.pending().await;
+        stream.run("XTRIM $key MAXLEN 3").await;
+
+        let (running, _) = start(&sandbox, stream.source().lease(lease)).await;
+        until_empty(&stream).await;
+        running.stop().await;
+        sandbox
+            .assert_stored_exactly(["m-3", "m-4", "m-5"].map(String::from))
+            .await;
+        assert!(sandbox.dead_letters().await.is_empty());
+        let missing = format!("entries={:?}", [&pending[0].id, &pending[1].id]);
+        assert_eq!(log.text().matches(&missing).count(), 1, "{}", log.text());
+    }
+}
+
+#[tokio::test]
+async fn an_entry_that_is_trimmed_in_flight_is_reported_and_still_processed() {
+    let (log, _guard) = EventLog::of_thread();
+    let stream = TestStream::new().await;
+    stream.publish(&["m-1"]).await;
+    let mut assignment = open(stream.source().lease(SHORT), 1).await;
+    let last_copy = expect(&mut assignment, "m-1").await;
+    stream.run("XTRIM $key MAXLEN 0").await;
+    eventually("the report", || async { log.text().contains("missing") }).await;
+    assert!(!assignment.settle.is_void(&last_copy.token));
+}
+
+#[tokio::test]
+async fn a_lost_stream_or_group_is_made_anew_and_nothing_is_skipped() {
+    let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
+    let (running, _) = start(&sandbox, stream.source()).await;
+    stream.publish(&["m-1"]).await;
+    until_billed(&sandbox, "m-1").await;
+    for (id, loss) in [
+        ("m-2", "'XGROUP','DESTROY','$key','$group'"),
+        ("m-3", "'DEL','$key'"),
+    ] {
+        // In one step, so that the entry is there before the new group.
+        let payload = String::from_utf8(order(id).payload.to_vec()).unwrap();
+        let add = format!("'XADD','$key','*','message-id','{id}','payload','{payload}'");
+        stream
+            .run(&format!("EVAL redis.call({loss});redis.call({add}) 1 $key"))
+            .await;
+        until_billed(&sandbox, id).await;
+    }
+    until_empty(&stream).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, 3);
+}
+
+#[tokio::test]
+async fn a_stream_that_cannot_be_made_is_tried_with_a_back_off() {
+    let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
+    let (wire, tap) = Wire::to(&stream).await;
+    let (running, monitor) = start(&sandbox, stream.source_at(tap.address())).await;
+    let since = Instant::now();
+    stream.run("SET $key text").await;
+    until_reported(&monitor, &[&stream.key, "WRONGTYPE"]).await;
+    wire.until(6, "WRONGTYPE").await;
+    // A slow machine only makes it longer.
+    assert!(since.elapsed() > Duration::from_millis(300));
+    stream.run("DEL $key").await;
+    wire.until(1, "MKSTREAM").await;
+    stream.publish(&["m-1"]).await;
+    until_billed(&sandbox, "m-1").await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn no_group_is_made_that_would_read_what_the_inbox_has_forgotten() {
+    let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
+    stream.run("XADD $key 1600000000000-0 message-id old").await;
+    assert!(billing(&sandbox, stream.source()).build().await.is_ok());
+    stream.run("XGROUP DESTROY $key $group").await;
+    let refused = billing(&sandbox, stream.source()).build().await;
+    let refusal = refused.unwrap_err().to_string();
+    assert!(refusal.contains("`XGROUP CREATE .. 0`"), "{refusal}");
+}
+
+#[tokio::test]
+async fn an_ack_passes_a_blocking_read_and_a_quiet_stream_is_no_error() {
+    const READ: &str = "\n>\r";
+    const NOTHING_CAME: &str = "*-1\r";
+    let stream = TestStream::new().await;
+    let (wire, tap) = Wire::to(&stream).await;
+    stream.publish(&["m-1", "m-2"]).await;
+    let mut assignment = open(stream.source_at(tap.address()), 3).await;
+    let taken = [
+        expect(&mut assignment, "m-1").await,
+        expect(&mut assignment, "m-2").await,
+    ];
+    let settle = Arc::clone(&assignment.settle);
+    wire.0.lock().unwrap().clear();
+    let meanwhile = async {
+        // Two tries, because a read may happen to end during one.
+        let mut has_passed = false;
+        for delivery in taken {
+            let ended = wire.count(NOTHING_CAME);
+            wire.until(ended + 1, READ).await;
+            assert!(settle.settle(vec![(delivery.token, Verdict::Ack)]).await[0].is_ok());
+            has_passed |= wire.count(NOTHING_CAME) == ended;
+        }
+        assert!(has_passed, "each ack waited for the end of a read");
+        assert_eq!(stream.left().await, 0);
+        wire.until(1, NOTHING_CAME).await;
+        stream.publish(&["m-3"]).await;
+    };
+    tokio::join!(expect(&mut assignment, "m-3"), meanwhile);
+}
+
+#[tokio::test]
+async fn what_is_pending_under_its_name_comes_first_even_if_a_namesake_lives() {
+    let stream = TestStream::new().await;
+    stream.publish(&["m-1", "m-2", "m-3"]).await;
+    let mut namesake = open(stream.source().lease(LONG), 2).await;
+    let first = expect(&mut namesake, "m-1").await;
+    let mut assignment = open(stream.source().lease(LONG), 1).await;
+    for (id, earlier) in [("m-1", 1), ("m-2", 1), ("m-3", 0)] {
+        let delivery = expect(&mut assignment, id).await;
+        assert_eq!(delivery.earlier_deliveries, Some(earlier));
+        assignment
+            .settle
+            .settle(vec![(delivery.token, Verdict::Ack)])
+            .await;
+    }
+    assert!(
+        namesake
+            .settle
+            .settle(vec![(first.token, Verdict::Ack)])
+            .await[0]
+            .is_ok()
+    );
+    assert_eq!(stream.left().await, 0);
+}
+
+#[tokio::test]
+async fn what_is_in_flight_is_not_delivered_again_when_its_lease_is_over() {
+    let stream = TestStream::new().await;
+    stream.publish(&["m-1"]).await;
+    let mut assignment = open(stream.source().lease(LONG), 3).await;
+    expect(&mut assignment, "m-1").await;
+    stream.publish(&["m-2"]).await;
+    stream
+        .run("XREADGROUP GROUP $group dead STREAMS $key >")
+        .await;
+    for entry in stream.pending().await {
+        stream
+            .run(&format!(
+                "XCLAIM $key $group {} 0 {} TIME 1",
+                entry.consumer, entry.id
+            ))
+            .await;
+    }
+    expect(&mut assignment, "m-2").await;
+}
+
+#[tokio::test]
+async fn neither_renewal_nor_hand_back_takes_what_another_has_claimed() {
+    let stream = TestStream::new().await;
+    let (wire, tap) = Wire::to(&stream).await;
+    stream.publish(&["m-1"]).await;
+    let mut assignment = open(stream.source_at(tap.address()).lease(SHORT), 1).await;
+    let delivery = expect(&mut assignment, "m-1").await;
+    let entry = stream.pending().await.remove(0).id;
+    stream
+        .run(&format!("XCLAIM $key $group other 0 {entry}"))
+        .await;
+    wire.until(wire.count(&entry) + 1, &entry).await;
+    let hand_back = (delivery.token, Verdict::HandBack { delay: None });
+    assignment.settle.settle(vec![hand_back]).await;
+    assert_eq!(stream.pending().await[0].consumer, "other");
+}
+
+#[tokio::test]
+async fn what_a_stop_leaves_untaken_does_not_wait_for_its_lease() {
+    let stream = TestStream::new().await;
+    stream.publish(&["m-1", "m-2"]).await;
+    let mut leaving = open(stream.source().lease(LONG), 2).await;
+    expect(&mut leaving, "m-1").await;
+    leaving.deliveries.stop().await;
+    stream.publish(&["m-3"]).await;
+    let mut other = open(stream.source().lease(LONG).consumer_name("other"), 2).await;
+    expect(&mut other, "m-2").await;
+}
+
+#[tokio::test]
+async fn idle_consumers_are_deleted_unless_something_is_pending_for_them() {
+    let stream = TestStream::new().await;
+    stream.publish(&["m-1"]).await;
+    stream
+        .run("XREADGROUP GROUP $group crashed STREAMS $key >")
+        .await;
+    stream
+        .run("XGROUP CREATECONSUMER $key $group retired")
+        .await;
+    let consumers = async || {
+        let info: StreamInfoConsumersReply = stream.ask("XINFO CONSUMERS $key $group").await;
+        info.consumers
+    };
+    eventually("both are idle", || async {
+        consumers()
+            .await
+            .iter()
+            .all(|one| one.idle as u128 > SHORT.as_millis())
+    })
+    .await;
+    open(stream.source().lease(SHORT), 1).await;
+    let names = consumers().await.into_iter().map(|one| one.name);
+    assert_eq!(Vec::from_iter(names), ["crashed"]);
+}
+
+#[tokio::test]
+async fn build_warns_of_eviction_once_on_a_server_that_forbids_config() {
+    let (log, _guard) = EventLog::of_thread();
+    let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
+    let stream = TestStream::on(server.url("REDIS_URL")).await;
+    stream
+        .run("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru")
+        .await;
+    stream
+        .run("ACL SETUSER shop on >secret ~$key +@stream +eval +info")
+        .await;
+    let broker = Redis::new(format!("redis://shop:secret@{}", stream.server()));
+    let inbox = billing(&sandbox, broker.stream(&stream.key, GROUP))
+        .build()
+        .await;
+    let warnings = || log.text().matches("`allkeys-lru`").count();
+    assert_eq!(warnings(), 1);
+    let running = Running::start(inbox.unwrap());
+    stream.publish(&["m-1"]).await;
+    until_billed(&sandbox, "m-1").await;
+    running.stop().await;
+    assert_eq!(warnings(), 1);
+}
+
+#[tokio::test]
+async fn a_full_server_refuses_new_entries_and_is_still_consumed() {
+    let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
+    let stream = TestStream::on(server.url("REDIS_URL")).await;
+    stream.publish(&["m-1"]).await;
+    stream.run("CONFIG SET maxmemory 1").await;
+    let publisher = Redis::new(&stream.url).publisher();
+    let refused = publisher.publish(&stream.key, &order("m-2")).await;
+    assert!(format!("{refused:?}").contains("maxmemory"), "{refused:?}");
+    let (running, _) = start(&sandbox, stream.source()).await;
+    until_empty(&stream).await;
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+}
+
+#[tokio::test]
+async fn a_publisher_replaces_a_connection_that_was_closed() {
+    let stream = TestStream::new().await;
+    let tap = Tap::to(stream.server(), || Deaf).await;
+    let publisher = Redis::new(format!("redis://{}", tap.address())).publisher();
+    for id in ["m-1", "m-2"] {
+        publisher.publish(&stream.key, &order(id)).await.unwrap();
+        tap.cut();
+    }
+}

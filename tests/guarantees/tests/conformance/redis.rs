@@ -1,0 +1,94 @@
+//! Redis Streams.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_guarantees::redis::TestStream;
+use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::tap::{Deaf, Tap};
+use inbox_guarantees::unique;
+use inbox_runtime::brokers::{Redis, RedisSource};
+use inbox_runtime::testing::conformance::{Ability, Rig, Setup, suite};
+use inbox_runtime::{BoxError, Envelope};
+
+use super::shared::Server;
+
+/// What an assignment leaves unsettled comes again after this time. A machine may stand still for two thirds of it.
+const LEASE: Duration = Duration::from_secs(4);
+
+pub(crate) struct Stream {
+    stream: TestStream,
+    server: Server,
+    /// What the sources connect through, to be cut.
+    tap: Tap,
+}
+
+impl Stream {
+    async fn on(stream: TestStream, server: Server) -> Self {
+        let tap = Tap::to(stream.server(), || Deaf).await;
+        Self {
+            stream,
+            server,
+            tap,
+        }
+    }
+}
+
+#[async_trait]
+impl Rig for Stream {
+    type Source = RedisSource;
+
+    fn lacks(_ability: Ability) -> Option<&'static str> {
+        None
+    }
+
+    async fn fresh(setup: Setup) -> Result<Self, BoxError> {
+        let server = Server::new("redis", setup);
+        let stream = TestStream::on(server.url("REDIS_URL")).await;
+        Ok(Self::on(stream, server).await)
+    }
+
+    fn source(&self) -> RedisSource {
+        let source = self.stream.source_at(self.tap.address());
+        source.consumer_name(unique("instance")).lease(LEASE)
+    }
+
+    async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
+        let TestStream { url, key } = &self.stream;
+        let publisher = Redis::new(url).publisher();
+        self.server.publish(&publisher, key, messages).await
+    }
+
+    async fn left(&self) -> Result<u64, BoxError> {
+        Ok(self.stream.left().await)
+    }
+
+    async fn cut(&self) -> Result<(), BoxError> {
+        self.tap.cut();
+        Ok(())
+    }
+
+    async fn stop(&self) -> Result<(), BoxError> {
+        self.server.command(OwnServer::stop)
+    }
+
+    async fn crash(&self) -> Result<(), BoxError> {
+        self.server.command(OwnServer::crash)
+    }
+
+    async fn start(&self) -> Result<(), BoxError> {
+        self.server.command(OwnServer::again)
+    }
+
+    fn address(&self) -> String {
+        format!("{} {}", self.stream.url, self.stream.key)
+    }
+
+    async fn attach(address: &str) -> Result<Self, BoxError> {
+        let (url, key) = address.split_once(' ').ok_or("no address")?;
+        let (url, key) = (url.to_owned(), key.to_owned());
+        Ok(Self::on(TestStream { url, key }, Server(None)).await)
+    }
+}
+
+suite!(Stream);
