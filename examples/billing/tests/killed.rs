@@ -96,6 +96,11 @@ async fn every_order_is_charged_once_on_nats() {
 }
 
 #[tokio::test]
+async fn every_order_is_charged_once_on_redis() {
+    every_order_is_charged_once("redis").await;
+}
+
+#[tokio::test]
 async fn what_is_wrong_is_printed_with_its_remedy() {
     let sandbox = Postgres::fresh(2).await;
     let cases: [(&[&str], &str, &str); 4] = [

@@ -5,6 +5,7 @@ mod common;
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod redis;
 
 pub(crate) use common::{Broker, ORDERS};
 
@@ -13,6 +14,7 @@ pub(crate) const NAMES: &str = "\
 --broker rabbitmq   at AMQP_URL; the default
 --broker kafka      at KAFKA_BROKERS; build with --features kafka
 --broker nats       at NATS_URL
+--broker redis      at REDIS_URL
 ";
 
 pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
@@ -21,6 +23,7 @@ pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
         #[cfg(feature = "kafka")]
         "kafka" => Ok(&kafka::OnKafka),
         "nats" => Ok(&nats::OnNats),
+        "redis" => Ok(&redis::OnRedis),
         other => Err(format!("`{other}` is no broker of this build\n\n{NAMES}")),
     }
 }
