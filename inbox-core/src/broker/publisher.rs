@@ -1,9 +1,13 @@
 //! Sending messages to a broker.
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 
 use crate::error::BoxError;
 use crate::message::Envelope;
+
+/// How many messages the provided [`Publisher::publish_all`] has unconfirmed at a time.
+const IN_FLIGHT: usize = 64;
 
 /// Publishes messages to a broker and knows when the broker has them.
 #[async_trait]
@@ -14,6 +18,23 @@ pub trait Publisher: Send + Sync {
     ///
     /// [`PublishError`]: without a positive confirm the message counts as not published.
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError>;
+
+    /// Publishes `envelopes` to `destination` and answers each, in their order, as [`publish`](Self::publish) would.
+    ///
+    /// Each succeeds or fails by itself, and they may arrive in any order. So where order matters, a call has one message
+    /// of each key. By default 64 are published at a time; an adapter whose broker takes batches sends those.
+    async fn publish_all(
+        &self,
+        destination: &str,
+        envelopes: &[Envelope],
+    ) -> Vec<Result<(), PublishError>> {
+        let mut answers = Vec::with_capacity(envelopes.len());
+        for some in envelopes.chunks(IN_FLIGHT) {
+            let confirms = join_all(some.iter().map(|one| self.publish(destination, one)));
+            answers.extend(confirms.await);
+        }
+        answers
+    }
 }
 
 /// Why a message counts as not published.
@@ -41,4 +62,33 @@ pub enum PublishError {
         #[source]
         source: BoxError,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    struct RefusesEmpty;
+
+    #[async_trait]
+    impl Publisher for RefusesEmpty {
+        async fn publish(&self, to: &str, envelope: &Envelope) -> Result<(), PublishError> {
+            if envelope.payload.is_empty() {
+                let destination = to.to_owned();
+                return Err(PublishError::Refused { destination });
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn each_of_many_messages_has_its_own_answer() {
+        let envelopes: Vec<_> = (0..70).map(|n| Envelope::new("x".repeat(n % 3))).collect();
+        let answers = RefusesEmpty.publish_all("orders", &envelopes);
+        let answers = answers.now_or_never().unwrap();
+        let expected = (0..70).map(|n| n % 3 > 0);
+        assert!(answers.iter().map(Result::is_ok).eq(expected));
+    }
 }
