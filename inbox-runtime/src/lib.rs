@@ -58,6 +58,7 @@
 //! | `nats-tls` | no | encrypted connections to NATS, with the `ring` provider of rustls |
 //! | `redis` | no | [`brokers::Redis`], without encryption |
 //! | `redis-tls` | no | encrypted connections to Redis, with rustls |
+//! | `sqs` | no | [`brokers::Sqs`]; HTTP and encryption come with your client |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
 //! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
 //! | `testing` | no | [`testing`]: stop or observe the path at each numbered step |

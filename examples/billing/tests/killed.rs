@@ -90,6 +90,12 @@ async fn every_order_is_charged_once_on_kafka() {
     every_order_is_charged_once("kafka").await;
 }
 
+#[cfg(feature = "sqs")]
+#[tokio::test]
+async fn every_order_is_charged_once_on_sqs() {
+    every_order_is_charged_once("sqs").await;
+}
+
 #[tokio::test]
 async fn every_order_is_charged_once_on_nats() {
     every_order_is_charged_once("nats").await;

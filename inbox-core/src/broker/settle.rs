@@ -27,7 +27,7 @@ use crate::error::BoxError;
 /// |---|---|---|
 /// | AMQP 0-9-1 | one delivery, or (`multiple`) all up to a delivery tag of the channel | acks the run from the lowest unsettled tag on in one frame, the rest one by one; a tag that is settled already would close the channel |
 /// | Kafka | all records of a partition below an offset | keeps, for each partition, which records are done, and commits behind the longest run from the last commit on. A record behind one that is in flight is answered `Ok` and goes out when the run reaches it; a hand-back ends the run until the record was read again and is done |
-/// | SQS | up to ten receipt handles, each with its own result | sends tens, tries again what failed for the server's reasons, and answers each handle by its own result |
+/// | SQS | up to ten receipt handles, each with its own result | sends tens, and tries again what failed for the server's reasons. A hand-back is answered by its own result. An ack is answered `Ok` and goes out with those of other calls |
 /// | JetStream, Redis | one message each, or a list of them | sends them in one go |
 #[async_trait]
 pub trait Settle: Send + Sync {

@@ -42,11 +42,15 @@ impl<H> Leases<H> {
         }
     }
 
+    pub(super) fn room(&self) -> usize {
+        let taken = self.unsettled.len() + self.settling + self.requested;
+        self.prefetch.saturating_sub(taken)
+    }
+
     /// How many messages to pull now. To save requests, while one is open the next waits until half of the prefetch is
     /// free.
     pub(super) fn wanted(&self) -> Option<usize> {
-        let taken = self.unsettled.len() + self.settling + self.requested;
-        let room = self.prefetch.saturating_sub(taken);
+        let room = self.room();
         let is_enough = self.requested == 0 || room >= self.prefetch.div_ceil(2);
         (room > 0 && is_enough).then_some(room)
     }

@@ -8,6 +8,7 @@
 //! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
 //! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
 //! | `Redis` | `redis` | consumer groups of Redis Streams: Redis 7 or newer, Valkey |
+//! | `Sqs` | `sqs` | Amazon SQS, standard and FIFO queues, also behind SNS |
 //! | `webhooks::Webhook` | `webhooks` | HTTP requests: webhooks, and idempotent endpoints of your own API |
 //!
 //! An adapter implements [`Source`](inbox_core::Source), [`Deliveries`](inbox_core::Deliveries) and
@@ -36,6 +37,8 @@ mod nats;
 mod rabbitmq;
 #[cfg(feature = "redis")]
 mod redis;
+#[cfg(feature = "sqs")]
+mod sqs;
 #[cfg(feature = "webhooks")]
 #[cfg_attr(docsrs, doc(cfg(feature = "webhooks")))]
 pub mod webhooks;
@@ -63,3 +66,6 @@ pub use rabbitmq::{Argument, Declaration, QueueKind, RabbitMq, RabbitMqPublisher
 #[cfg(feature = "redis")]
 #[cfg_attr(docsrs, doc(cfg(feature = "redis")))]
 pub use redis::{Redis, RedisPublisher, RedisSource};
+#[cfg(feature = "sqs")]
+#[cfg_attr(docsrs, doc(cfg(feature = "sqs")))]
+pub use sqs::{Sqs, SqsPublisher, SqsSource};

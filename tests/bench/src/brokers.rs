@@ -5,6 +5,7 @@ mod lag;
 mod nats;
 mod rabbitmq;
 mod redis;
+mod sqs;
 
 use std::borrow::Cow;
 use std::num::NonZeroUsize;
@@ -25,6 +26,7 @@ pub(crate) use self::lag::lag;
 pub(crate) use self::nats::Nats;
 pub(crate) use self::rabbitmq::RabbitMq;
 pub(crate) use self::redis::Redis;
+pub(crate) use self::sqs::Sqs;
 use crate::database::{Database, Path};
 use crate::messages::in_time;
 use crate::options::Options;

@@ -122,6 +122,7 @@ async fn bench(options: &Options) -> Result<()> {
         document.table(&brokers::table::<brokers::Kafka>(&mut database, options).await?);
         document.table(&brokers::table::<brokers::Nats>(&mut database, options).await?);
         document.table(&brokers::table::<brokers::Redis>(&mut database, options).await?);
+        document.table(&brokers::table::<brokers::Sqs>(&mut database, options).await?);
         document.table(&brokers::lag(&mut database, options.rounds).await?);
     }
     if options.has(Part::Stored) {

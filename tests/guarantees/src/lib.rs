@@ -20,6 +20,7 @@ pub mod round_trips;
 pub mod script;
 pub mod servers;
 pub mod settle_frames;
+pub mod sqs;
 pub mod tap;
 
 mod database;

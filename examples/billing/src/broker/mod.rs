@@ -6,6 +6,8 @@ mod kafka;
 mod nats;
 mod rabbitmq;
 mod redis;
+#[cfg(feature = "sqs")]
+mod sqs;
 
 pub(crate) use common::{Broker, ORDERS};
 
@@ -15,6 +17,7 @@ pub(crate) const NAMES: &str = "\
 --broker kafka      at KAFKA_BROKERS; build with --features kafka
 --broker nats       at NATS_URL
 --broker redis      at REDIS_URL
+--broker sqs        an emulator at SQS_ENDPOINT; build with --features sqs
 ";
 
 pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
@@ -24,6 +27,8 @@ pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
         "kafka" => Ok(&kafka::OnKafka),
         "nats" => Ok(&nats::OnNats),
         "redis" => Ok(&redis::OnRedis),
+        #[cfg(feature = "sqs")]
+        "sqs" => Ok(&sqs::OnSqs),
         other => Err(format!("`{other}` is no broker of this build\n\n{NAMES}")),
     }
 }

@@ -10,4 +10,5 @@ mod rabbitmq;
 mod rabbitmq_queues;
 mod redis;
 mod scene;
+mod sqs;
 mod surroundings;

@@ -7,6 +7,7 @@ mod nats;
 mod rabbitmq;
 mod redis;
 mod shared;
+mod sqs;
 mod wrong;
 
 #[test]

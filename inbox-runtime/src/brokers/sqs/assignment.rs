@@ -1,0 +1,179 @@
+//! An open queue: the task that polls it, and the two halves that the runtime holds.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use aws_sdk_sqs::types::Message;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use inbox_core::{
+    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep_until, timeout};
+
+use super::broker::BATCH;
+use super::message::Reading;
+use super::receipts::Receipt;
+use super::session::Session;
+use crate::brokers::common::{HAND_BACK, lock, next_token};
+
+/// Polls at a time, under a backlog. An idle queue has one.
+const MOST_POLLS: usize = 16;
+
+/// How long a stop waits for open polls. Those that have messages answer sooner.
+const LAST_POLLS: Duration = Duration::from_secs(1);
+
+type Received = Result<Delivery, SourceError>;
+
+pub(super) fn new(session: Arc<Session>, wait: Duration, reading: Reading) -> Assignment {
+    let (sender, received) = mpsc::unbounded_channel();
+    let poller = Poller {
+        session: Arc::clone(&session),
+        wait,
+        reading,
+        sender,
+    };
+    let open = Arc::new(Open(session));
+    Assignment {
+        deliveries: Box::new(Receiver {
+            open: Arc::clone(&open),
+            received,
+            poller: Some(tokio::spawn(poller.run())),
+        }),
+        settle: open,
+    }
+}
+
+/// Ends the session when both halves are dropped.
+struct Open(Arc<Session>);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.ended.cancel();
+    }
+}
+
+#[async_trait]
+impl Settle for Open {
+    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+        self.0.settle(verdicts).await
+    }
+
+    fn is_gone(&self) -> bool {
+        self.0.ended.is_cancelled()
+    }
+}
+
+struct Receiver {
+    open: Arc<Open>,
+    received: mpsc::UnboundedReceiver<Received>,
+    poller: Option<JoinHandle<()>>,
+}
+
+#[async_trait]
+impl Deliveries for Receiver {
+    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
+        self.received.recv().await.transpose()
+    }
+
+    async fn stop(&mut self) {
+        let Some(poller) = self.poller.take() else {
+            return;
+        };
+        self.open.0.stopped.cancel();
+        // First, because an open poll would receive what is handed back.
+        let _ = timeout(LAST_POLLS, poller).await;
+        self.received.close();
+        let mut untaken = Vec::new();
+        while let Ok(Ok(delivery)) = self.received.try_recv() {
+            untaken.push((delivery.token, HAND_BACK));
+        }
+        self.open.settle(untaken).await;
+    }
+}
+
+struct Poller {
+    session: Arc<Session>,
+    wait: Duration,
+    reading: Reading,
+    sender: mpsc::UnboundedSender<Received>,
+}
+
+impl Poller {
+    async fn run(self) {
+        let session = &*self.session;
+        let worthwhile = lock(&session.leases).room().div_ceil(2).min(BATCH);
+        let mut polls = FuturesUnordered::new();
+        let mut most_polls = 1;
+        let mut lingers_until = None;
+        while !session.stopped.is_cancelled() {
+            let room = lock(&session.leases).room().min(BATCH);
+            if room > 0 && polls.is_empty() {
+                lingers_until.get_or_insert_with(|| Instant::now() + session.linger());
+            }
+            let is_overdue = lingers_until.is_some_and(|end| end <= Instant::now());
+            if is_overdue || (room >= worthwhile && polls.len() < most_polls) {
+                lock(&session.leases).on_requested(room);
+                polls.push(self.poll(room));
+                lingers_until = None;
+                continue;
+            }
+            let lingering = sleep_until(lingers_until.unwrap_or_else(Instant::now).into());
+            tokio::select! {
+                Some(was_full) = polls.next() => most_polls = if was_full { MOST_POLLS } else { 1 },
+                () = lingering, if lingers_until.is_some() => {}
+                () = session.room_made.notified() => {}
+                () = session.stopped.cancelled() => {}
+            }
+        }
+        // SQS serves a poll even after its client has hung up, and would hide those messages from everybody.
+        while polls.next().await.is_some() {}
+    }
+
+    /// Returns whether as many came as were asked for.
+    async fn poll(&self, asked: usize) -> bool {
+        let session = &*self.session;
+        let received = session
+            .queue
+            .receive(asked, self.wait, session.visibility)
+            .await;
+        match received {
+            Ok(messages) if session.stopped.is_cancelled() => {
+                let at_once = |mut message| (receipt(&mut message), Duration::ZERO);
+                let unwanted: Vec<_> = messages.into_iter().map(at_once).collect();
+                session.hide(&unwanted).await;
+            }
+            Ok(messages) => {
+                let missing = asked.saturating_sub(messages.len());
+                lock(&session.leases).on_expired(missing);
+                messages
+                    .into_iter()
+                    .for_each(|message| self.deliver(message));
+                return missing == 0;
+            }
+            // What is in flight must still be settled.
+            Err(_) if session.stopped.is_cancelled() => {}
+            Err(error) => {
+                session.ended.cancel();
+                let _ = self.sender.send(Err(error));
+            }
+        }
+        false
+    }
+
+    fn deliver(&self, mut message: Message) {
+        let (token, receipt) = (next_token(), receipt(&mut message));
+        lock(&self.session.leases).take(token.number(), receipt, Instant::now());
+        let _ = self.sender.send(Ok(self.reading.delivery(message, token)));
+    }
+}
+
+fn receipt(message: &mut Message) -> Receipt {
+    Receipt {
+        message: message.message_id.clone().unwrap_or_default(),
+        handle: message.receipt_handle.take().unwrap_or_default(),
+        at: Instant::now(),
+    }
+}

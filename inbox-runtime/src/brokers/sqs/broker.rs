@@ -1,0 +1,90 @@
+//! The application's client, and what all requests through it have in common.
+
+use std::error::Error;
+use std::fmt;
+use std::iter::successors;
+
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_sqs::types::BatchResultErrorEntry;
+
+/// The most messages that one request sends, receives or settles.
+pub(super) const BATCH: usize = 10;
+
+/// Amazon SQS, through a client of `aws-sdk-sqs` 1.x. Region, credentials, TLS and retries are the client's.
+///
+/// ```
+/// use inbox_runtime::brokers::{Sqs, SqsSource};
+///
+/// // `aws_sdk_sqs::Client::new(&aws_config::load_from_env().await)`
+/// fn orders(client: aws_sdk_sqs::Client) -> SqsSource {
+///     Sqs::new(client).queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders")
+/// }
+/// ```
+#[derive(Clone)]
+pub struct Sqs {
+    pub(super) client: Client,
+}
+
+impl Sqs {
+    /// Sends no request yet.
+    #[must_use]
+    pub const fn new(client: Client) -> Self {
+        Self { client }
+    }
+}
+
+impl fmt::Debug for Sqs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sqs").finish_non_exhaustive()
+    }
+}
+
+/// SQS demands this ending of FIFO queues, and forbids it to others.
+pub(super) fn is_fifo(url: &str) -> bool {
+    url.ends_with(".fifo")
+}
+
+/// The error's own text says only "service error", and its `Debug` quotes the whole response.
+pub(super) fn describe<E: Error + ProvideErrorMetadata + 'static>(error: &SdkError<E>) -> String {
+    if let Some(code) = error.code() {
+        return format!("{code}: {}", error.message().unwrap_or_default());
+    }
+    let causes = successors(Some(error as &dyn Error), |&error| error.source());
+    let causes: Vec<_> = causes.map(ToString::to_string).collect();
+    causes.join(": ")
+}
+
+/// Why an entry of a batch had no effect.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{why}")]
+pub(super) struct Failure {
+    why: String,
+    /// The entry itself is at fault, so another try is useless.
+    pub(super) is_final: bool,
+}
+
+impl Failure {
+    pub(super) fn temporary(why: impl Into<String>) -> Self {
+        Self {
+            why: why.into(),
+            is_final: false,
+        }
+    }
+}
+
+/// The answer to the entry `id`. A request succeeds even if all its entries fail, and lists them in any order.
+pub(super) fn answer<'a>(
+    id: &str,
+    mut successful: impl Iterator<Item = &'a str>,
+    failed: &[BatchResultErrorEntry],
+) -> Result<(), Failure> {
+    match failed.iter().find(|entry| entry.id == id) {
+        Some(entry) => Err(Failure {
+            why: format!("{}: {}", entry.code, entry.message().unwrap_or_default()),
+            is_final: entry.sender_fault,
+        }),
+        None if successful.any(|other| other == id) => Ok(()),
+        None => Err(Failure::temporary("the answer does not mention it")),
+    }
+}

@@ -1,0 +1,333 @@
+//! Messages of SQS as envelopes, and back.
+
+use std::collections::HashMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use aws_sdk_sqs::error::BuildError;
+use aws_sdk_sqs::types::{
+    Message, MessageAttributeValue, MessageSystemAttributeName as System,
+    SendMessageBatchRequestEntry,
+};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use inbox_core::{BoxError, Delivery, Envelope, Headers, SettleToken};
+use sha2::{Digest as _, Sha256};
+
+use super::sns;
+use crate::brokers::common::property;
+
+/// SQS has no message properties, so they travel in attributes.
+pub(super) const MESSAGE_ID: &str = "message-id";
+const TYPE: &str = "type";
+const CONTENT_TYPE: &str = "content-type";
+const CORRELATION_ID: &str = "correlation-id";
+const KEY: &str = "inbox-key";
+
+/// Says that the body stands for a payload that SQS cannot carry: `base64` or `empty`.
+const BODY: &str = "inbox-body";
+/// Holds the headers that cannot be attributes.
+const PACKED: &str = "inbox-headers";
+
+const MOST_ATTRIBUTES: usize = 10;
+
+/// The options of a source that shape its envelopes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Reading {
+    pub(super) keeps_sns_envelopes: bool,
+    pub(super) takes_id_of_sqs: bool,
+}
+
+impl Reading {
+    pub(super) fn delivery(self, message: Message, token: SettleToken) -> Delivery {
+        let mut body = message.body.unwrap_or_default();
+        let attributes = message.message_attributes.into_iter().flatten();
+        let mut attributes: Vec<_> = attributes
+            .map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))))
+            .collect();
+        // A notification with attributes around it is not from SNS, but the payload of somebody who passes it on.
+        if attributes.is_empty()
+            && !self.keeps_sns_envelopes
+            && let Some(published) = sns::unwrap(&body)
+        {
+            (body, attributes) = published;
+        }
+        let mut envelope = envelope(body, attributes);
+        if self.takes_id_of_sqs {
+            envelope.id = message.message_id;
+        }
+        let mut system = message.attributes.unwrap_or_default();
+        envelope.key = envelope.key.or(system.remove(&System::MessageGroupId));
+        if let Some(id) = system.remove(&System::MessageDeduplicationId) {
+            envelope.headers.push("sqs-deduplication-id", id);
+        }
+        let number = |name| system.get(&name)?.parse::<u64>().ok();
+        envelope.published_at = number(System::SentTimestamp)
+            .and_then(|sent| UNIX_EPOCH.checked_add(Duration::from_millis(sent)));
+        let earlier = number(System::ApproximateReceiveCount)
+            .map(|count| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX));
+        Delivery::new(envelope, token)
+            .redelivered(earlier > Some(0))
+            .earlier_deliveries(earlier)
+    }
+}
+
+pub(super) fn bytes_of(attribute: &MessageAttributeValue) -> &[u8] {
+    match attribute.binary_value() {
+        Some(bytes) => bytes.as_ref(),
+        None => attribute.string_value().unwrap_or_default().as_bytes(),
+    }
+}
+
+/// An attribute of ours that cannot be read stays a header, for whoever looks at the dead letter.
+fn envelope(body: String, mut attributes: Vec<(String, Bytes)>) -> Envelope {
+    // The client's map has no stable order. Packed values of a name came after the one in its attribute.
+    attributes.sort_by(|(one, _), (other, _)| (one == PACKED, one).cmp(&(other == PACKED, other)));
+    let mut envelope = Envelope::new(body);
+    for (name, value) in attributes {
+        match (name.as_str(), &*value) {
+            (BODY, b"empty") => envelope.payload.clear(),
+            (BODY, b"base64") if let Ok(bytes) = BASE64_STANDARD.decode(&envelope.payload) => {
+                envelope.payload = bytes.into();
+            }
+            (KEY, key) if let Ok(key) = str::from_utf8(key) => envelope.key = Some(key.to_owned()),
+            (PACKED, json) if unpack(json, &mut envelope.headers).is_some() => {}
+            _ => envelope.headers.push(name, value),
+        }
+    }
+    envelope.id = property(&envelope.headers, MESSAGE_ID);
+    envelope.message_type = property(&envelope.headers, TYPE);
+    envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
+    envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
+    envelope
+}
+
+fn unpack(json: &[u8], headers: &mut Headers) -> Option<()> {
+    for (name, value) in serde_json::from_slice::<Vec<(String, Option<String>)>>(json).ok()? {
+        match value {
+            Some(value) => headers.push(name, BASE64_STANDARD.decode(value).ok()?),
+            None => headers.push_null(name),
+        }
+    }
+    Some(())
+}
+
+/// The entry of a batch that publishes `envelope`.
+pub(super) fn entry(
+    place: usize,
+    envelope: &Envelope,
+    is_fifo: bool,
+) -> Result<SendMessageBatchRequestEntry, BoxError> {
+    let mut entry = SendMessageBatchRequestEntry::builder().id(place.to_string());
+    let mut attributes = HashMap::new();
+    let key = envelope.key.as_deref().filter(|key| !key.is_empty());
+    if is_fifo {
+        // Without an id, no other message is its copy.
+        let id = envelope.id.as_deref().filter(|id| !id.trim().is_empty());
+        let id = id.map_or_else(|| fastrand::u128(..).to_string(), fifo_name);
+        entry = entry
+            .message_group_id(key.map_or_else(|| id.clone(), fifo_name))
+            .message_deduplication_id(id);
+    }
+    if let Some(key) = key.filter(|_| key != entry.get_message_group_id().as_deref()) {
+        attributes.insert(KEY.to_owned(), attribute(key.as_bytes())?);
+    }
+    let (body, form) = match text(&envelope.payload) {
+        Some(text) => (text.to_owned(), None),
+        None if envelope.payload.is_empty() => ("-".to_owned(), Some("empty")),
+        None => (BASE64_STANDARD.encode(&envelope.payload), Some("base64")),
+    };
+    if let Some(form) = form {
+        attributes.insert(BODY.to_owned(), attribute(form.as_bytes())?);
+    }
+    add_headers(envelope, &mut attributes)?;
+    let entry = entry.set_message_attributes(Some(attributes));
+    Ok(entry.message_body(body).build()?)
+}
+
+fn add_headers(
+    envelope: &Envelope,
+    attributes: &mut HashMap<String, MessageAttributeValue>,
+) -> Result<(), BoxError> {
+    // Properties come first, so that other consumers always find them. Each replaces the headers of its name.
+    let properties = [
+        (MESSAGE_ID, &envelope.id),
+        (TYPE, &envelope.message_type),
+        (CONTENT_TYPE, &envelope.content_type),
+        (CORRELATION_ID, &envelope.correlation_id),
+    ];
+    let properties = properties
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, Some(value.as_ref()?.as_bytes()))));
+    let is_property = |name: &str| {
+        properties
+            .clone()
+            .any(|(other, _)| other.eq_ignore_ascii_case(name))
+    };
+    let others = envelope
+        .headers
+        .entries()
+        .filter(|(name, _)| !is_property(name));
+    let headers: Vec<_> = properties.clone().chain(others).collect();
+
+    let is_crowded = attributes.len() + headers.len() > MOST_ATTRIBUTES;
+    let room = MOST_ATTRIBUTES - usize::from(is_crowded);
+    let mut packed = Vec::new();
+    for (place, &(name, value)) in headers.iter().enumerate() {
+        let fits = attributes.len() < room
+            && is_attribute_name(name)
+            && !headers[..place]
+                .iter()
+                .any(|(earlier, _)| earlier.eq_ignore_ascii_case(name));
+        if let Some(value) = value.filter(|value| fits && !value.is_empty()) {
+            attributes.insert(name.to_owned(), attribute(value)?);
+        } else {
+            packed.push((name, value.map(|value| BASE64_STANDARD.encode(value))));
+        }
+    }
+    if !packed.is_empty() {
+        attributes.insert(PACKED.to_owned(), attribute(&serde_json::to_vec(&packed)?)?);
+    }
+    Ok(())
+}
+
+fn attribute(value: &[u8]) -> Result<MessageAttributeValue, BuildError> {
+    let attribute = MessageAttributeValue::builder();
+    match text(value) {
+        Some(text) => attribute.data_type("String").string_value(text).build(),
+        None => attribute
+            .data_type("Binary")
+            .binary_value(value.into())
+            .build(),
+    }
+}
+
+/// SQS carries the characters of XML 1.0 (API reference, `SendMessage`).
+fn text(bytes: &[u8]) -> Option<&str> {
+    let is_allowed = |c| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..);
+    let text = str::from_utf8(bytes).ok()?;
+    (!text.trim().is_empty() && text.chars().all(is_allowed)).then_some(text)
+}
+
+/// By the developer guide, "Message metadata".
+fn is_attribute_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    let is_reserved = name.split_once('.').is_some_and(|(first, _)| {
+        first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon")
+    });
+    name.len() <= 256
+        && !is_reserved
+        && ![KEY, BODY, PACKED].contains(&name)
+        && name
+            .split('.')
+            .all(|part| !part.is_empty() && part.chars().all(is_allowed))
+}
+
+/// A group or a deduplication id is up to 128 visible ASCII characters.
+fn fifo_name(name: &str) -> String {
+    if name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        name.to_owned()
+    } else {
+        BASE64_STANDARD.encode(Sha256::digest(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn received(entry: SendMessageBatchRequestEntry, reading: Reading) -> Envelope {
+        let group = entry
+            .message_group_id
+            .map(|group| (System::MessageGroupId, group));
+        let message = Message::builder()
+            .message_id("made-by-sqs")
+            .body(entry.message_body)
+            .set_message_attributes(entry.message_attributes)
+            .set_attributes(Some(group.into_iter().collect()));
+        reading
+            .delivery(message.build(), SettleToken::new(1))
+            .envelope
+    }
+
+    fn sent(envelope: &Envelope) -> SendMessageBatchRequestEntry {
+        entry(0, envelope, false).unwrap()
+    }
+
+    #[test]
+    fn only_headers_that_cannot_be_attributes_are_packed_and_all_arrive() {
+        let plain = || Envelope::new("{}");
+        let numbered =
+            |count| (0..count).fold(plain(), |so_far, n| so_far.header(format!("{n:x}"), "v"));
+        let mut null = plain();
+        null.headers.push_null("a");
+        for (envelope, expected) in [
+            (numbered(10), "0 1 2 3 4 5 6 7 8 9"),
+            (numbered(11), "0 1 2 3 4 5 6 7 8 inbox-headers"),
+            (plain().header("a.b", &b"\xff"[..]), "a.b"),
+            (plain().header("z", "2").header("Z", "1"), "inbox-headers z"),
+            (plain().header("a", "").header("a", "1"), PACKED),
+            (plain().header("a b", "v").header("a..b", "v"), PACKED),
+            (plain().header("AWS.a", "v").header(BODY, "empty"), PACKED),
+            (null, PACKED),
+        ] {
+            let entry = sent(&envelope);
+            let mut names: Vec<_> = entry
+                .message_attributes()
+                .unwrap()
+                .keys()
+                .cloned()
+                .collect();
+            names.sort();
+            assert_eq!(names.join(" "), expected);
+            assert_eq!(received(entry, Reading::default()), envelope);
+        }
+    }
+
+    #[test]
+    fn any_key_and_id_fit_a_fifo_queue() {
+        for (name, is_kept) in [("acc-1", true), ("a ü", false), (&"x".repeat(129), false)] {
+            let envelope = Envelope::new("{}")
+                .key(name)
+                .id(name)
+                .header("Message-Id", "inherited");
+            let entry = entry(0, &envelope, true).unwrap();
+            assert_eq!(entry.message_group_id() == Some(name), is_kept);
+            assert_eq!(entry.message_group_id, entry.message_deduplication_id);
+            let arrived = received(entry, Reading::default());
+            assert_eq!((arrived.key, arrived.id), (envelope.key, envelope.id));
+        }
+    }
+
+    #[test]
+    fn only_what_sns_wrapped_is_unwrapped_and_its_ids_count_only_on_request() {
+        let wrapped = r#"{"Type":"Notification","MessageId":"made-by-sns","TopicArn":"arn","Message":"{\"a\": 1}",
+            "MessageAttributes":{"b":{"Type":"Binary","Value":"/w=="}}}"#;
+        let by_default = Reading::default();
+        let arrived = received(sent(&Envelope::new(wrapped)), by_default);
+        assert_eq!(arrived.payload, r#"{"a": 1}"#);
+        assert_eq!(arrived.headers.get("b"), Some(&b"\xff"[..]));
+        assert_eq!(
+            arrived.headers.get_str("sns-message-id"),
+            Some("made-by-sns")
+        );
+        assert_eq!(arrived.id, None);
+
+        let on_request = Reading {
+            keeps_sns_envelopes: true,
+            takes_id_of_sqs: true,
+        };
+        for (envelope, reading, id) in [
+            (Envelope::new(wrapped), on_request, Some("made-by-sqs")),
+            (Envelope::new(wrapped).id("m-1"), by_default, Some("m-1")),
+            (
+                Envelope::new(wrapped.replace("Notification", "Other")),
+                by_default,
+                None,
+            ),
+        ] {
+            let arrived = received(sent(&envelope), reading);
+            assert_eq!(arrived.payload, envelope.payload);
+            assert_eq!(arrived.id.as_deref(), id);
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Amazon SQS, standard and FIFO queues.
+
+mod assignment;
+mod broker;
+mod message;
+mod publisher;
+mod queue;
+mod receipts;
+mod session;
+mod sns;
+mod source;
+
+pub use broker::Sqs;
+pub use publisher::SqsPublisher;
+pub use source::SqsSource;

@@ -1,0 +1,130 @@
+//! A queue: its settings, and the long poll.
+
+use std::time::Duration;
+
+use aws_sdk_sqs::Config;
+use aws_sdk_sqs::config::timeout::TimeoutConfig;
+use aws_sdk_sqs::error::SdkError;
+use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesError;
+use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as System, QueueAttributeName};
+use inbox_core::SourceError;
+use serde_json::Value;
+
+use super::broker::{Sqs, describe};
+
+/// From its receive on, a message cannot be hidden for longer, however often that is extended.
+pub(super) const LONGEST_VISIBILITY: Duration = Duration::from_hours(12);
+pub(super) const LONGEST_RETENTION: Duration = Duration::from_hours(14 * 24);
+
+/// How long an answer may take, beyond the wait of a long poll.
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub(super) struct Queue {
+    pub(super) sqs: Sqs,
+    pub(super) url: String,
+}
+
+pub(super) struct Settings {
+    pub(super) visibility: Duration,
+    pub(super) retention: Duration,
+    pub(super) largest_message: Option<u64>,
+    pub(super) max_receive_count: Option<u64>,
+    /// Its name.
+    pub(super) dead_letter_queue: Option<String>,
+}
+
+impl Queue {
+    pub(super) async fn settings(&self) -> Result<Settings, SourceError> {
+        let settings = self.settings_at(&self.url).await;
+        settings.map_err(|error| unreadable(&self.url, &error))
+    }
+
+    /// `None` if SQS will not tell: few consumers have any permission on their dead-letter queue.
+    pub(super) async fn retention_of(&self, name: &str) -> Result<Option<Duration>, SourceError> {
+        // A dead-letter queue is always in the account and the region of its source.
+        let (account, _) = self.url.rsplit_once('/').unwrap_or_default();
+        let url = format!("{account}/{name}");
+        match self.settings_at(&url).await {
+            Ok(settings) => Ok(Some(settings.retention)),
+            Err(SdkError::ServiceError(error)) if error.raw().status().is_client_error() => {
+                Ok(None)
+            }
+            Err(error) => Err(unreadable(&url, &error)),
+        }
+    }
+
+    async fn settings_at(&self, url: &str) -> Result<Settings, SdkError<GetQueueAttributesError>> {
+        use QueueAttributeName as Name;
+
+        let request = self.sqs.client.get_queue_attributes().queue_url(url);
+        let answer = request.attribute_names(Name::All).send().await?;
+        let attributes = answer.attributes.unwrap_or_default();
+        let number = |name| attributes.get(&name)?.parse().ok();
+        let time = |name| number(name).map(Duration::from_secs);
+        let redrive = attributes.get(&Name::RedrivePolicy);
+        let redrive: Value = redrive
+            .and_then(|json| json.parse().ok())
+            .unwrap_or_default();
+        let count = &redrive["maxReceiveCount"];
+        let arn = redrive["deadLetterTargetArn"].as_str().unwrap_or_default();
+        Ok(Settings {
+            visibility: time(Name::VisibilityTimeout).unwrap_or_default(),
+            retention: time(Name::MessageRetentionPeriod).unwrap_or(LONGEST_RETENTION),
+            largest_message: number(Name::MaximumMessageSize),
+            max_receive_count: count.as_u64().or_else(|| count.as_str()?.parse().ok()),
+            dead_letter_queue: arn.rsplit_once(':').map(|(_, name)| name.to_owned()),
+        })
+    }
+
+    pub(super) async fn receive(
+        &self,
+        most: usize,
+        wait: Duration,
+        visibility: Duration,
+    ) -> Result<Vec<Message>, SourceError> {
+        // The client has no limit by default, and one that suits other requests would cut every long poll short.
+        let limits = TimeoutConfig::builder()
+            .operation_attempt_timeout(wait.saturating_add(ANSWER_LIMIT))
+            .disable_operation_timeout()
+            .disable_read_timeout();
+        let request = self.sqs.client.receive_message().queue_url(&self.url);
+        let request = request
+            .set_max_number_of_messages(most.try_into().ok())
+            .wait_time_seconds(seconds(wait))
+            // Stated, so that a change of the queue cannot shorten the lease unnoticed.
+            .visibility_timeout(seconds(visibility))
+            .message_attribute_names("All")
+            .message_system_attribute_names(System::ApproximateReceiveCount)
+            .message_system_attribute_names(System::SentTimestamp)
+            .message_system_attribute_names(System::MessageGroupId)
+            .message_system_attribute_names(System::MessageDeduplicationId)
+            .customize()
+            .config_override(Config::builder().timeout_config(limits.build()));
+        match request.send().await {
+            Ok(answer) => Ok(answer.messages.unwrap_or_default()),
+            Err(error) => Err(SourceError::new(format!(
+                "receiving from `{}` failed ({})",
+                self.url,
+                describe(&error)
+            ))),
+        }
+    }
+}
+
+fn unreadable(url: &str, error: &SdkError<GetQueueAttributesError>) -> SourceError {
+    SourceError::new(match error.as_service_error() {
+        Some(error) if error.is_queue_does_not_exist() => format!(
+            "there is no queue `{url}`: create it, or correct its URL or the client's region"
+        ),
+        _ => format!(
+            "the attributes of `{url}` cannot be read ({})",
+            describe(error)
+        ),
+    })
+}
+
+/// Whole seconds, rounded up.
+pub(super) fn seconds(time: Duration) -> i32 {
+    i32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i32::MAX)
+}

@@ -1,0 +1,110 @@
+//! The two requests that take receipts: deleting and hiding, each with an answer for every entry.
+
+use std::time::{Duration, Instant};
+
+use aws_sdk_sqs::types::{
+    ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry,
+};
+use tokio::time::{sleep, timeout};
+
+use super::broker::{Failure, answer, describe};
+use super::queue::{ANSWER_LIMIT, LONGEST_VISIBILITY, Queue, seconds};
+
+/// Between the tries of an entry.
+const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+
+pub(super) type Answers = Vec<Result<(), Failure>>;
+
+/// One receive of a message.
+#[derive(Debug, Clone)]
+pub(super) struct Receipt {
+    /// SQS's own id, which all receives of the message share.
+    pub(super) message: String,
+    pub(super) handle: String,
+    pub(super) at: Instant,
+}
+
+impl Queue {
+    pub(super) async fn delete(&self, receipts: Vec<Receipt>) -> Result<Answers, String> {
+        let ids = 0..receipts.len();
+        let mut request = self.sqs.client.delete_message_batch().queue_url(&self.url);
+        for (id, receipt) in receipts.into_iter().enumerate() {
+            let entry = DeleteMessageBatchRequestEntry::builder()
+                .id(id.to_string())
+                .receipt_handle(receipt.handle);
+            request = request.entries(entry.build().map_err(|error| error.to_string())?);
+        }
+        let output = request.send().await.map_err(|error| describe(&error))?;
+        let done = output.successful.iter().map(|entry| entry.id());
+        let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
+        Ok(answers.collect())
+    }
+
+    /// Makes each message visible after its time, counted from now.
+    pub(super) async fn hide(&self, changes: Vec<(Receipt, Duration)>) -> Result<Answers, String> {
+        let ids = 0..changes.len();
+        let request = self.sqs.client.change_message_visibility_batch();
+        let mut request = request.queue_url(&self.url);
+        for (id, (receipt, time)) in changes.into_iter().enumerate() {
+            let entry = ChangeMessageVisibilityBatchRequestEntry::builder()
+                .id(id.to_string())
+                .visibility_timeout(visibility(time, receipt.at.elapsed()))
+                .receipt_handle(receipt.handle);
+            request = request.entries(entry.build().map_err(|error| error.to_string())?);
+        }
+        let output = request.send().await.map_err(|error| describe(&error))?;
+        let done = output.successful.iter().map(|entry| entry.id());
+        let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
+        Ok(answers.collect())
+    }
+}
+
+/// SQS refuses a time that ends beyond its limit, instead of granting what is left. Its clock started before ours.
+fn visibility(wanted: Duration, age: Duration) -> i32 {
+    let left = LONGEST_VISIBILITY.saturating_sub(age + Duration::from_mins(1));
+    seconds(wanted.min(left))
+}
+
+/// Sends one batch, and again those of its entries that failed through no fault of their own. The client never does
+/// that, because to it the request has succeeded.
+pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<Answers, String>>>(
+    entries: &[T],
+    send: impl Fn(Vec<T>) -> F,
+) -> Answers {
+    let mut answers = vec![Ok(()); entries.len()];
+    let mut open: Vec<usize> = (0..entries.len()).collect();
+    let mut pauses = PAUSES.into_iter();
+    loop {
+        let batch = open.iter().map(|&place| entries[place].clone()).collect();
+        let latest = timeout(ANSWER_LIMIT, send(batch))
+            .await
+            .unwrap_or_else(|_| Err(format!("there was no answer within {ANSWER_LIMIT:?}")))
+            .unwrap_or_else(|why| vec![Err(Failure::temporary(why)); open.len()]);
+        for (&place, answer) in open.iter().zip(latest) {
+            answers[place] = answer;
+        }
+        open.retain(|&place| matches!(&answers[place], Err(failure) if !failure.is_final));
+        match pauses.next() {
+            Some(pause) if !open.is_empty() => sleep(pause).await,
+            _ => return answers,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_visibility_is_rounded_up_and_ends_within_twelve_hours_of_the_receive() {
+        let hours = Duration::from_hours;
+        for (wanted, age, granted) in [
+            (Duration::ZERO, hours(0), 0),
+            (Duration::from_millis(1001), hours(0), 2),
+            (hours(2), hours(11), 59 * 60),
+            (hours(2), hours(13), 0),
+        ] {
+            assert_eq!(visibility(wanted, age), granted, "{wanted:?} at {age:?}");
+        }
+    }
+}

@@ -1,0 +1,467 @@
+//! Amazon SQS: batches that fail in part, polls without an answer, SNS, FIFO queues, and the checks of a queue.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::config::retry::RetryConfig;
+use aws_sdk_sqs::config::timeout::TimeoutConfig;
+use inbox_guarantees::recorded::Recorded;
+use inbox_guarantees::sqs::{Call, Meddler, TestQueue};
+use inbox_guarantees::{
+    OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment, eventually, http, order,
+    unique,
+};
+use inbox_runtime::brokers::{Sqs, SqsSource};
+use inbox_runtime::{
+    Assignment, Envelope, HandlerError, Inbox, MessageId, Needs, PublishError, Publisher as _,
+    SettleToken, Source, State, Tx, Verdict, inbox_handler,
+};
+use serde_json::{Value, json};
+use sqlx::Sqlite;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::scene::{Scene, billing, recorded, start, until_reported};
+
+const RECEIVE: &str = "ReceiveMessage";
+const DELETE: &str = "DeleteMessageBatch";
+const HIDE: &str = "ChangeMessageVisibilityBatch";
+
+const SOON: (&str, &str) = ("VisibilityTimeout", "4");
+const NEVER: (&str, &str) = ("VisibilityTimeout", "3600");
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn ids(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|n| format!("m-{n}"))
+}
+
+async fn queue_with(count: usize, visibility: (&str, &str)) -> TestQueue {
+    let queue = TestQueue::new(&[visibility]).await;
+    let orders: Vec<_> = ids(count).map(|id| order(&id)).collect();
+    queue.publish(&orders).await;
+    queue
+}
+
+async fn onlooker() -> Meddler {
+    Meddler::start(async |call: Call| call.forward().await).await
+}
+
+fn sizes(meddler: &Meddler, action: &str) -> Vec<usize> {
+    let mut sizes: Vec<_> = meddler.batches(action).iter().map(Vec::len).collect();
+    sizes.sort_unstable();
+    sizes
+}
+
+/// Answers the first entry of a batch as failed, and lets the server do the others.
+async fn fail_first_entry(mut call: Call, code: &str) -> Value {
+    let entries = call.body["Entries"].as_array_mut().unwrap();
+    let first = entries.remove(0);
+    let mut answer = if entries.is_empty() {
+        json!({})
+    } else {
+        call.forward().await
+    };
+    answer["Failed"] =
+        json!([{ "Id": first["Id"], "Code": code, "SenderFault": code != "InternalError" }]);
+    answer
+}
+
+/// An assignment with a prefetch of `count`, and its first verdicts.
+async fn take(
+    source: SqsSource,
+    count: usize,
+    verdict: Verdict,
+) -> (Assignment, Vec<(SettleToken, Verdict)>) {
+    let mut opened = source.open(count.try_into().unwrap()).await.unwrap();
+    let mut verdicts = Vec::new();
+    for _ in 0..count {
+        let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
+        verdicts.push((next.unwrap().unwrap().token, verdict));
+    }
+    (opened, verdicts)
+}
+
+async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
+    let sandbox = Sqlite::fresh(3).await;
+    let (running, _) = start(&sandbox, source).await;
+    queue.until_empty().await;
+    running.stop().await;
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
+    sandbox
+}
+
+#[tokio::test]
+async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
+    let (queue, meddler) = (queue_with(23, NEVER).await, onlooker().await);
+    let (mut opened, mut acks) = take(queue.source_with(meddler.config()), 23, Verdict::Ack).await;
+    let last = acks.split_off(22);
+    for ack in acks {
+        assert!(opened.settle.settle(vec![ack]).await[0].is_ok());
+    }
+    opened.deliveries.stop().await;
+    opened.settle.settle(last).await;
+    assert_eq!(sizes(&meddler, DELETE), [1, 2, 10, 10]);
+    assert_eq!(queue.left().await, 0);
+}
+
+#[tokio::test]
+async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
+    let queue = queue_with(12, NEVER).await;
+    let meddler =
+        Meddler::start(
+            async |call: Call| match call.body["Entries"].as_array().map(Vec::len) {
+                Some(2) => fail_first_entry(call, "ReceiptHandleIsInvalid").await,
+                _ => call.forward().await,
+            },
+        )
+        .await;
+    let later = Verdict::HandBack {
+        delay: Some(PATIENCE),
+    };
+    let (opened, verdicts) = take(queue.source_with(meddler.config()), 12, later).await;
+    let answers = opened.settle.settle(verdicts).await;
+    let failed: Vec<_> = (0..12).filter(|&n| answers[n].is_err()).collect();
+    assert_eq!(failed, [10]);
+    assert_eq!(sizes(&meddler, HIDE), [2, 10]);
+}
+
+/// C24.
+#[tokio::test]
+async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
+    let queue = queue_with(10, NEVER).await;
+    let meddler = Meddler::start(async |call: Call| match &*call.action {
+        DELETE => fail_first_entry(call, "InternalError").await,
+        _ => call.forward().await,
+    })
+    .await;
+    let (mut opened, acks) = take(queue.source_with(meddler.config()), 10, Verdict::Ack).await;
+    opened.deliveries.stop().await;
+    timeout(PATIENCE, opened.settle.settle(acks)).await.unwrap();
+    assert_eq!(sizes(&meddler, DELETE), [1, 1, 10]);
+    let batches = meddler.batches(DELETE);
+    assert_eq!(
+        batches[2][0]["ReceiptHandle"],
+        batches[0][0]["ReceiptHandle"]
+    );
+    assert_eq!(queue.left().await, 1);
+}
+
+/// C24. The emulator refuses stale receipts, and a batch whose ids are not distinct.
+#[tokio::test]
+async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
+    let queue = queue_with(1, ("VisibilityTimeout", "1")).await;
+    let (mut opened, mut acks) = take(queue.source().without_extension(), 3, Verdict::Ack).await;
+    opened.deliveries.stop().await;
+    acks.pop();
+    assert!(opened.settle.settle(acks).await.iter().all(Result::is_ok));
+    assert_eq!(queue.left().await, 0);
+}
+
+/// C24, C25.
+#[tokio::test]
+async fn what_was_not_deleted_is_a_duplicate_whatever_the_answer_was() {
+    let queue = queue_with(1, ("VisibilityTimeout", "2")).await;
+    let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
+        (DELETE, 0) => json!({ "Successful": call.body["Entries"] }),
+        (DELETE, 1) => fail_first_entry(call, "ReceiptHandleIsInvalid").await,
+        _ => call.forward().await,
+    })
+    .await;
+    let (source, record) = Recorded::new(queue.source_with(meddler.config()));
+    bill_all(&queue, source)
+        .await
+        .assert_stored_once("m-0")
+        .await;
+    assert!(record.deliveries("m-0") >= 3);
+}
+
+#[inbox_handler(consumer = "billing", timeout = "2m")]
+async fn slowly(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+    State(scene): State<Scene>,
+) -> Result<(), HandlerError> {
+    scene.wait().await;
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+/// C25, with the timeout that the queue has.
+#[tokio::test]
+async fn a_message_stays_invisible_while_its_handler_runs() {
+    let (queue, meddler) = (
+        queue_with(1, ("VisibilityTimeout", "6")).await,
+        onlooker().await,
+    );
+    let (sandbox, scene) = (Sqlite::fresh(3).await, Scene::new());
+    let inbox = Inbox::builder(sandbox.pool.clone()).register(slowly::handler());
+    let (inbox, record) = recorded(inbox, &scene, queue.source_with(meddler.config()));
+    let running = Running::start(inbox.build().await.unwrap());
+    eventually("polls for longer than the timeout", || async {
+        meddler.batches(RECEIVE).len() > 8
+    })
+    .await;
+    scene.pass(1);
+    queue.until_empty().await;
+    running.stop().await;
+    assert_eq!(record.deliveries("m-0"), 1);
+    sandbox.assert_stored_once("m-0").await;
+}
+
+/// W31.
+#[tokio::test]
+async fn a_poll_without_an_answer_ends_and_its_messages_are_billed_once() {
+    let with = async |retries| {
+        let queue = queue_with(3, SOON).await;
+        let meddler = Meddler::start(async |call: Call| {
+            let answer = call.forward().await;
+            if (&*call.action, call.earlier) == (RECEIVE, 0) {
+                std::future::pending::<()>().await;
+            }
+            answer
+        })
+        .await;
+        let (source, record) =
+            Recorded::new(queue.source_with(meddler.config().retry_config(retries)));
+        bill_all(&queue, source)
+            .await
+            .assert_stored_exactly(ids(3))
+            .await;
+        assert!(record.redelivered() >= 3);
+    };
+    tokio::join!(with(RetryConfig::disabled()), with(RetryConfig::standard()));
+}
+
+#[tokio::test]
+async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
+    let (queue, meddler) = (queue_with(0, NEVER).await, onlooker().await);
+    let short = Duration::from_millis(100);
+    let limits = TimeoutConfig::builder()
+        .read_timeout(short)
+        .operation_attempt_timeout(short)
+        .operation_timeout(short);
+    let source = queue.source_with(meddler.config().timeout_config(limits.build()));
+    let opened = source
+        .visibility_timeout(PATIENCE)
+        .open(NonZeroUsize::MIN)
+        .await
+        .unwrap();
+    eventually("more polls than the client has tries", || async {
+        assert!(!opened.settle.is_gone());
+        meddler.batches(RECEIVE).len() > 3
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
+    let queue = queue_with(1, NEVER).await;
+    let (received, stopped) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+    let signals = (Arc::clone(&received), Arc::clone(&stopped));
+    let meddler = Meddler::start(move |call: Call| {
+        let (received, stopped) = signals.clone();
+        async move {
+            let answer = call.forward().await;
+            if call.action == RECEIVE {
+                received.add_permits(1);
+                drop(stopped.acquire().await);
+            }
+            answer
+        }
+    })
+    .await;
+    let source = queue
+        .source_with(meddler.config())
+        .wait_time(Duration::from_secs(20));
+    let mut opened = source.open(NonZeroUsize::MIN).await.unwrap();
+    drop(timeout(PATIENCE, received.acquire()).await.unwrap());
+    opened.deliveries.stop().await;
+    stopped.add_permits(1);
+    bill_all(&queue, queue.source())
+        .await
+        .assert_stored_once("m-0")
+        .await;
+}
+
+/// W30.
+#[tokio::test]
+async fn a_message_that_sns_delivers_raw_and_wrapped_is_billed_once() {
+    let sns = async |form: String| {
+        let headers = [("content-type", "application/x-www-form-urlencoded")];
+        let response = http::Client::default()
+            .post(&environment("SQS_ENDPOINT"), &headers, form)
+            .await;
+        assert_eq!(response.status, 200, "{}", response.text());
+    };
+    let queue = queue_with(0, NEVER).await;
+    for is_raw in [false, true] {
+        let name = unique("orders");
+        let topic = format!("TopicArn=arn:aws:sns:us-east-1:000000000000:{name}");
+        sns(format!("Action=CreateTopic&Name={name}")).await;
+        let raw =
+            format!("Attributes.entry.1.key=RawMessageDelivery&Attributes.entry.1.value={is_raw}");
+        sns(format!(
+            "Action=Subscribe&{topic}&Protocol=sqs&Endpoint={}&{raw}",
+            queue.arn
+        ))
+        .await;
+        let id = [
+            "Name=message-id",
+            "Value.DataType=String",
+            "Value.StringValue=m-0",
+        ];
+        let id = id
+            .map(|part| format!("MessageAttributes.entry.1.{part}"))
+            .join("&");
+        for _ in 0..2 {
+            sns(format!(
+                r#"Action=Publish&{topic}&{id}&Message={{"account":"acc-1","amount":100}}"#
+            ))
+            .await;
+        }
+    }
+    eventually("four copies", || async { queue.left().await == 4 }).await;
+    bill_all(&queue, queue.source())
+        .await
+        .assert_stored_once("m-0")
+        .await;
+}
+
+#[inbox_handler(consumer = "billing", mode = "stored", own_transaction = true)]
+async fn in_order(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+    State(scene): State<Scene>,
+) -> Result<(), HandlerError> {
+    scene.enter(id.as_str());
+    if id.as_str() == "m-1" && scene.entries("m-1").len() == 1 {
+        return Err(HandlerError::retry_after(Duration::from_secs(1), "not yet"));
+    }
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_stored_handler_keeps_the_order_of_a_fifo_group_through_a_failure() {
+    let queue = TestQueue::new(&[("FifoQueue", "true")]).await;
+    let orders: Vec<_> = ids(25).map(|id| order(&id).key("acc-1")).collect();
+    let publisher = Sqs::new(queue.client.clone()).publisher();
+    assert!(
+        publisher
+            .publish_all(&queue.url, &orders)
+            .await
+            .iter()
+            .all(Result::is_ok)
+    );
+    let (sandbox, scene) = (Sqlite::fresh(5).await, Scene::new());
+    let inbox = Inbox::builder(sandbox.pool.clone()).register(in_order::handler());
+    let (inbox, _) = recorded(inbox, &scene, queue.source());
+    let running = Running::start(inbox.build().await.unwrap());
+    eventually("all rows", || async { sandbox.ledger_total().await == 25 }).await;
+    running.stop().await;
+    sandbox.assert_stored_exactly(ids(25)).await;
+    assert!(ids(25).is_sorted_by_key(|id| scene.entries(&id).pop()));
+}
+
+#[tokio::test]
+async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue() {
+    let dead = TestQueue::new(&[("MessageRetentionPeriod", "7200")]).await;
+    let redrive = json!({ "deadLetterTargetArn": dead.arn, "maxReceiveCount": 6 }).to_string();
+    let queue = TestQueue::new(&[
+        ("MessageRetentionPeriod", "60"),
+        ("RedrivePolicy", &redrive),
+    ])
+    .await;
+    let denying = Meddler::start(async |call: Call| match call.earlier {
+        0 => call.forward().await,
+        _ => json!({ "__type": "AccessDeniedException" }),
+    })
+    .await;
+    for (source, window, has_delays) in [
+        (dead.source(), 7200, true),
+        (queue.source(), 60 + 7200, false),
+        (queue.source_with(denying.config()), 60 + 14 * 86_400, false),
+    ] {
+        let learned = source
+            .learn(&Needs::new(NonZeroUsize::MIN, PATIENCE, 5))
+            .await
+            .unwrap();
+        assert_eq!(learned.problems, [""; 0]);
+        let can = learned.capabilities;
+        assert_eq!(can.redelivery_window, Some(Duration::from_secs(window)));
+        assert_eq!(can.longest_delay.is_some(), has_delays);
+        assert_eq!(can.settle_window, Some(Duration::from_hours(12)));
+    }
+}
+
+#[tokio::test]
+async fn what_is_wrong_with_a_queue_is_told_at_the_start() {
+    let dead = TestQueue::new(&[("MessageRetentionPeriod", "1209600"), SOON]).await;
+    let redrive = json!({ "deadLetterTargetArn": dead.arn, "maxReceiveCount": "4" }).to_string();
+    let queue = TestQueue::new(&[("VisibilityTimeout", "0"), ("RedrivePolicy", &redrive)]).await;
+    let sqs = Sqs::new(queue.client.clone());
+    let odd = sqs
+        .queue("orders")
+        .wait_time(PATIENCE)
+        .visibility_timeout(Duration::ZERO);
+    let sandbox = Sqlite::fresh(3).await;
+    for (source, parts) in [
+        (
+            queue.source(),
+            &[
+                "`maxReceiveCount` is 4",
+                "`VisibilityTimeout` is 0",
+                "18 days",
+            ][..],
+        ),
+        (
+            dead.source().without_extension(),
+            &["4 seconds (`VisibilityTimeout`)"],
+        ),
+        (
+            odd,
+            &["not the URL", "wait_time(60s)", "visibility_timeout(0ns)"],
+        ),
+    ] {
+        let told = billing(&sandbox, source)
+            .build()
+            .await
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(parts.iter().all(|part| told.contains(part)), "{told}");
+    }
+    let (running, monitor) = start(&sandbox, sqs.queue(queue.url + "-missing")).await;
+    until_reported(&monitor, &["there is no queue", "-missing"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn many_are_published_in_batches_with_a_confirm_each() {
+    let (queue, meddler) = (
+        TestQueue::new(&[("MaximumMessageSize", "1024")]).await,
+        onlooker().await,
+    );
+    let publisher = Sqs::new(Client::from_conf(meddler.config().build())).publisher();
+    let mut orders: Vec<_> = ids(16).map(|id| order(&id)).collect();
+    orders[11] = Envelope::new("x".repeat(2000));
+    orders[13] = Envelope::new("x".repeat(1_100_000));
+    let answers = publisher.publish_all(&queue.url, &orders).await;
+    let failed: Vec<_> = (0..16).filter(|&n| answers[n].is_err()).collect();
+    assert_eq!(failed, [11, 13]);
+    assert_eq!(sizes(&meddler, "SendMessageBatch"), [1, 2, 3, 10]);
+    assert_eq!(queue.left().await, 14);
+
+    let lost = Sqs::new(queue.client)
+        .publisher()
+        .publish(&(queue.url + "-missing"), &orders[0])
+        .await;
+    assert!(
+        matches!(lost, Err(PublishError::Unroutable { .. })),
+        "{lost:?}"
+    );
+}

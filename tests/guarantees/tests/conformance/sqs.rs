@@ -1,0 +1,127 @@
+//! Amazon SQS, on an emulator.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::sqs::TestQueue;
+use inbox_runtime::brokers::SqsSource;
+use inbox_runtime::testing::conformance::{self, Ability, Case, Rig, Setup, suite};
+use inbox_runtime::{BoxError, Envelope};
+
+use super::shared::Server;
+
+/// What an assignment leaves unsettled comes again after this time. A machine may stand still for half of it.
+const VISIBILITY: Duration = Duration::from_secs(6);
+const SHORT: Duration = Duration::from_secs(4);
+
+struct Queue<const FIFO: bool, const EXTENDED: bool> {
+    queue: TestQueue,
+    visibility: Duration,
+    server: Server,
+}
+
+type Standard = Queue<false, true>;
+type Unextended = Queue<false, false>;
+type Fifo = Queue<true, true>;
+
+#[async_trait]
+impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
+    type Source = SqsSource;
+
+    fn lacks(ability: Ability) -> Option<&'static str> {
+        match ability {
+            Ability::Cut => Some("a receipt belongs to no connection"),
+            Ability::Crash => Some("the emulator saves its messages only at an orderly stop"),
+            _ => None,
+        }
+    }
+
+    async fn fresh(setup: Setup) -> Result<Self, BoxError> {
+        let server = Server::new("sqs", setup);
+        let attributes = FIFO.then_some(("FifoQueue", "true"));
+        Ok(Self {
+            queue: TestQueue::on(&server.url("SQS_ENDPOINT"), attributes.as_slice()).await,
+            visibility: match setup {
+                Setup::ShortWindow => SHORT,
+                _ => VISIBILITY,
+            },
+            server,
+        })
+    }
+
+    fn source(&self) -> SqsSource {
+        let source = self.queue.source().visibility_timeout(self.visibility);
+        if EXTENDED {
+            source
+        } else {
+            source.without_extension()
+        }
+    }
+
+    /// All are of one group, which only a FIFO queue minds.
+    async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
+        let keyed: Vec<_> = messages
+            .iter()
+            .map(|one| one.clone().key("acc-1"))
+            .collect();
+        self.queue.publish(&keyed).await;
+        Ok(())
+    }
+
+    async fn left(&self) -> Result<u64, BoxError> {
+        Ok(self.queue.left().await)
+    }
+
+    async fn stop(&self) -> Result<(), BoxError> {
+        self.server.command(OwnServer::stop)
+    }
+
+    async fn start(&self) -> Result<(), BoxError> {
+        self.server.command(OwnServer::again)?;
+        // An ack is answered before its delete, so the case cannot know of those that were lost, and would end before
+        // their messages come again.
+        self.queue.until_empty().await;
+        Ok(())
+    }
+
+    fn address(&self) -> String {
+        self.queue.url.clone()
+    }
+
+    async fn attach(address: &str) -> Result<Self, BoxError> {
+        Ok(Self {
+            queue: TestQueue::at(address),
+            visibility: VISIBILITY,
+            server: Server(None),
+        })
+    }
+}
+
+suite!(Standard);
+
+/// C25, without the extension.
+#[test]
+fn what_takes_longer_than_an_unextended_visibility_bills_once() {
+    conformance::test::<Unextended>(Case::Window, module_path!());
+}
+
+/// The cases that a locked group or a deduplication id can break.
+macro_rules! on_fifo {
+    ($($name:ident: $case:ident,)+) => {$(
+        #[test]
+        fn $name() {
+            conformance::test::<Fifo>(Case::$case, module_path!());
+        }
+    )+};
+}
+
+on_fifo! {
+    fifo_what_was_not_settled_comes_again: Unsettled,
+    fifo_what_is_handed_back_comes_again: HandedBack,
+    fifo_a_lost_ack_bills_once: LostAck,
+    fifo_a_failed_message_is_tried_again: Retried,
+    fifo_poison_becomes_a_dead_letter: Poison,
+    fifo_a_shutdown_without_grace_loses_nothing: NoGrace,
+    fifo_odd_ids_are_kept_apart: OddIds,
+}
