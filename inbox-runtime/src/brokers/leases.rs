@@ -182,14 +182,14 @@ mod tests {
             });
             renewed.clone()
         };
-        assert_eq!(renew(&mut leases, now, true), []);
+        assert!(renew(&mut leases, now, true).is_empty());
         assert_eq!(renew(&mut leases, now + age, false), [2]);
         assert_eq!(
             renew(&mut leases, now + age, true),
             [2],
             "it did not work before"
         );
-        assert_eq!(renew(&mut leases, now + age, true), []);
+        assert!(renew(&mut leases, now + age, true).is_empty());
         assert_eq!(renew(&mut leases, now + age * 2, true), [2, 3]);
     }
 }
