@@ -108,10 +108,10 @@ async fn ensure_silent(opened: &mut Opened, why: &str) -> Checked {
 
 pub(super) async fn any_order<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
-    let all = numbered("m", 20);
+    let all = numbered("m", 24);
     queue.rig.publish(&orders(&all)).await?;
-    let mut first = queue.open(20).await?;
-    let mut taken = first.take(20).await?;
+    let mut first = queue.open(24).await?;
+    let mut taken = first.take(24).await?;
     // Alone, from the back; then several at once with gaps and in no order; `m-3` and `m-11` are left.
     for id in ["m-19", "m-7"] {
         let one = pick(&mut taken, id)?;
@@ -120,8 +120,11 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
     for group in [
         &["m-5", "m-0", "m-12"][..],
         &["m-18", "m-1", "m-2", "m-10"],
-        &["m-4", "m-6", "m-17", "m-8", "m-9"],
-        &["m-16", "m-15", "m-13", "m-14"],
+        // More than the ten that some brokers take in one request.
+        &[
+            "m-4", "m-6", "m-17", "m-8", "m-9", "m-16", "m-15", "m-13", "m-14", "m-23", "m-21",
+            "m-20", "m-22",
+        ],
     ] {
         let mut together = Vec::new();
         for id in group {
@@ -129,10 +132,9 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
         }
         first.settle_all(together, Verdict::Ack).await?;
     }
-    ensure_eq!(ids(&taken), ["m-3", "m-11"], "what is in flight");
     drop((taken, first));
 
-    let mut second = queue.open(20).await?;
+    let mut second = queue.open(24).await?;
     let again = second.take_ids(&["m-3", "m-11"]).await?;
     let acked: Vec<_> = again
         .iter()
@@ -304,7 +306,7 @@ pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
     // Allows for the resolution of the broker's clock.
     ensure!(
         waited + Duration::from_millis(50) >= delay,
-        "it came after {waited:?}, and the delay was {delay:?}"
+        "`m-1` came after {waited:?}, and the delay was {delay:?}"
     );
     opened.ack(again).await?;
     drop(opened);

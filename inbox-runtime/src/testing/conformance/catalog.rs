@@ -62,8 +62,8 @@ macro_rules! __conformance_cases {
                 "The broker is killed and starts again.";
             FanOut every_consumer_bills_once
                 "A delivery for two consumers, one of which fails, is acked once when both are done (K16).";
-            OddIds odd_ids_are_kept_apart_and_missing_ones_are_dead_letters
-                "Ids are compared byte by byte; a message without one is dead-lettered.";
+            OddIds odd_ids_are_kept_apart_and_missing_ones_bill_nothing
+                "Ids are compared byte by byte; a message without one is dead-lettered, or refused if its sender waits.";
             TwoInboxes two_inboxes_share_a_queue
                 "Two inboxes consume one queue whose producer repeats itself.";
             TenThousand ten_thousand_messages_with_duplicates_bill_each_once

@@ -43,7 +43,7 @@ pub(super) async fn lost_ack<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-/// The ledger's rows after a crash at this step.
+/// A message's rows after a crash at this step.
 fn rows_after(step: Step) -> i64 {
     i64::from(matches!(step, Step::AfterCommit | Step::BeforeAck))
 }
@@ -105,7 +105,7 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
         "the inbox did not come to this step"
     );
     ensure_eq!(
-        app.ledger.rows().await?,
+        app.ledger.rows_of("m-1").await?,
         rows_after(step),
         "rows at the end"
     );
@@ -129,7 +129,7 @@ async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
     let mut process = process.until_reached(app.queue.patience()).await?;
     process.kill()?;
     ensure_eq!(
-        app.ledger.rows().await?,
+        app.ledger.rows_of("m-1").await?,
         rows_after(step),
         "rows at the kill"
     );
@@ -223,12 +223,16 @@ pub(super) async fn cut<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["slow-1", "m-2", "m-3"];
     app.publish(ids).await?;
-    let (running, record) = app.run().await?;
+    let (source, record) = app.recorded();
+    // Room for a second delivery of each, whichever comes first.
+    let running = inbox(&app.ledger.pool, source, &app.probe).prefetch(2 * ids.len());
+    let running = Running::start(running).await?;
     app.until_entered("slow-1").await?;
     app.queue.rig.cut().await?;
-    let again = async || Ok(record.opened().1 >= 2);
+    // An assignment may outlive its connections.
+    let again = async || Ok(record.opened().1 >= 2 || record.deliveries("slow-1") >= 2);
     app.queue
-        .eventually("the source opened again", again)
+        .eventually("the source opened again, or a second delivery", again)
         .await?;
     app.probe.pass(2);
     app.until_billed(3).await?;

@@ -1,6 +1,6 @@
 //! An application around a case's queue: inbox, handlers and ledger.
 
-use inbox_core::{BoxError, Verdict};
+use inbox_core::{BoxError, Peer, Verdict};
 
 use super::ensure::Checked;
 use super::handlers::{Probe, Running, inbox, orders};
@@ -51,8 +51,8 @@ impl<R: Rig> Fixture<R> {
             self.until_billed(ids.len()).await?;
             // A billed message may still be redelivered.
             tokio::time::sleep(QUIET).await;
-            let each = async || Ok(is_all_acked(&record));
-            self.queue.eventually("the ack of each", each).await?;
+            let each = async || Ok(is_all_settled(&record));
+            self.queue.eventually("a verdict on each", each).await?;
             self.stop(running).await?;
             let is_done = R::lacks(Ability::Count).is_some() || self.queue.rig.left().await? == 0;
             if is_done || !patience.is_left() {
@@ -81,6 +81,10 @@ impl<R: Rig> Fixture<R> {
         record: &Record,
         ids: &[impl AsRef<str>],
     ) -> Checked {
+        if self.queue.capabilities().peer != Peer::Broker {
+            // An ack counts only if the sender was there to hear it.
+            return self.queue.ensure_empty().await;
+        }
         let acked = async || {
             let events = record.events();
             Ok(ids.iter().all(|id| is_last_acked(&events, id.as_ref())))
@@ -107,11 +111,11 @@ impl<R: Rig> Fixture<R> {
     }
 }
 
-/// Whether there is an ack for every delivery.
-fn is_all_acked(record: &Record) -> bool {
-    let acks = record.acks().len();
+/// Whether there is a verdict on every delivery.
+fn is_all_settled(record: &Record) -> bool {
+    let verdicts = record.acks().len() + record.hand_backs();
     let is_delivery = |event: &&Event| matches!(event, Event::Delivered { .. });
-    acks >= record.events().iter().filter(is_delivery).count()
+    verdicts >= record.events().iter().filter(is_delivery).count()
 }
 
 /// The last delivery of it was acked.

@@ -208,10 +208,16 @@ async fn bill(
     Ok(())
 }
 
-/// The inbox of a case: consumer `billing`, one message in a transaction.
-pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
+/// Its handlers see the ids as they were published, also those of a sender.
+pub(super) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxBuilder<Sqlite> {
     Inbox::builder(pool.clone())
         .source("orders", source)
+        .shared_id_space(["orders"])
+}
+
+/// The inbox of a case: consumer `billing`, one message in a transaction.
+pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
+    without_handlers(pool, source)
         .register(Bill(probe.clone()))
         .messages_per_transaction(1)
         .longest_delay_in_memory(NEVER_PARKED)

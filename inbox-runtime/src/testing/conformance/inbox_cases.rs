@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::Envelope;
+use inbox_core::{Envelope, Peer};
 
 use super::ensure::{Checked, ensure, ensure_eq};
 use super::fixture::Fixture;
-use super::handlers::{BillBatch, Running, inbox, numbered, order, orders, with_notifications};
+use super::handlers::{
+    BillBatch, Running, inbox, numbered, order, orders, with_notifications, without_handlers,
+};
 use super::queue::QUIET;
 use super::rig::{Rig, Setup};
-use crate::Inbox;
 use crate::observe::Step;
 use crate::testing::recorded::Event;
 
@@ -198,18 +199,29 @@ pub(super) async fn odd_ids<R: Rig>() -> Checked {
     messages.push(anonymous(9).id("   "));
     app.queue.rig.publish(&messages).await?;
     let (running, record) = app.run().await?;
-    let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
-    app.queue
-        .eventually("dead letters of what has no id", kept)
-        .await?;
-    app.until_billed(odd.len()).await?;
-    app.until_acked(&record, messages.len()).await?;
-    app.stop(running).await?;
-    ensure_eq!(
-        app.ledger.dead_letters().await?,
-        ["invalid_id", "invalid_id", "invalid_id"],
-        "dead letters"
-    );
+    if app.queue.capabilities().peer == Peer::Broker {
+        let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
+        app.queue
+            .eventually("dead letters of what has no id", kept)
+            .await?;
+        app.until_billed(odd.len()).await?;
+        app.until_acked(&record, messages.len()).await?;
+        app.stop(running).await?;
+        ensure_eq!(
+            app.ledger.dead_letters().await?,
+            ["invalid_id", "invalid_id", "invalid_id"],
+            "dead letters"
+        );
+    } else {
+        app.queue.ensure_empty().await?;
+        app.stop(running).await?;
+        ensure_eq!(app.queue.rig.refused(), 3, "refusals of what has no id");
+        ensure_eq!(
+            app.ledger.unfinished().await?,
+            0,
+            "rows of what was refused"
+        );
+    }
     app.ensure_billed_once(odd).await
 }
 
@@ -243,9 +255,7 @@ pub(super) async fn ten_thousand<R: Rig>() -> Checked {
     }
     app.queue.rig.publish(&messages).await?;
     let (source, record) = app.recorded();
-    let inbox = Inbox::builder(app.ledger.pool.clone())
-        .source("orders", source)
-        .register(BillBatch);
+    let inbox = without_handlers(&app.ledger.pool, source).register(BillBatch);
     let running = Running::start(inbox.prefetch(128)).await?;
     let mut acks = 0;
     // Only progress is required, not speed.

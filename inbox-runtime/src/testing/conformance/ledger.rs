@@ -61,6 +61,18 @@ impl Ledger {
         self.number("SELECT count(*) FROM ledger").await
     }
 
+    pub(super) async fn rows_of(&self, id: &str) -> Result<i64, BoxError> {
+        let rows = sqlx::query_scalar("SELECT count(*) FROM ledger WHERE message_id = ?");
+        Ok(rows.bind(id).fetch_one(&self.pool).await?)
+    }
+
+    /// Rows about messages that are not processed: dead, waiting, or failed.
+    pub(super) async fn unfinished(&self) -> Result<i64, BoxError> {
+        let sql = "SELECT (SELECT count(*) FROM inbox_dead_letters) + (SELECT count(*) FROM inbox_messages) \
+                   + (SELECT count(*) FROM inbox_attempts)";
+        self.number(sql).await
+    }
+
     /// The processes that billed.
     pub(super) async fn processes(&self) -> Result<Vec<i64>, BoxError> {
         let sql = "SELECT DISTINCT process FROM ledger";

@@ -81,7 +81,7 @@ impl<R: Rig> Queue<R> {
         Ok(())
     }
 
-    /// Waits until the broker has nothing left, if it can count. Drop all assignments first.
+    /// Waits until the broker has nothing left, if it can count. Drop all assignments of a broker first.
     pub(super) async fn ensure_empty(&self) -> Result<(), BoxError> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
@@ -94,7 +94,7 @@ impl<R: Rig> Queue<R> {
             }
             if !patience.is_left() {
                 return Err(format!(
-                    "the broker has {left} messages left {:?} after the last assignment ended",
+                    "the broker has {left} messages left after {:?}",
                     self.patience()
                 )
                 .into());

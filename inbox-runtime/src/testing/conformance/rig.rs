@@ -9,6 +9,9 @@ use inbox_core::{BoxError, Capabilities, Envelope, Source};
 ///
 /// The suite makes one for each case. What the broker, or the rig, cannot do is declared in [`lacks`](Self::lacks); the
 /// cases that need it are then reported as not applying, with that reason. An error of any method fails the case.
+///
+/// Where the source's [`Peer`](inbox_core::Peer) is a sender, the rig is that sender: it keeps what is published, and sends
+/// it until it is accepted or [refused](Self::refused). No case relies on the order of arrival, unless acks do.
 #[async_trait]
 pub trait Rig: Sized + Send + Sync + 'static {
     /// The adapter's source.
@@ -42,6 +45,11 @@ pub trait Rig: Sized + Send + Sync + 'static {
     /// assignments, and asks again for a while when the answer is not what it waits for. [`Ability::Count`]
     async fn left(&self) -> Result<u64, BoxError> {
         undeclared(Ability::Count)
+    }
+
+    /// How many messages the sender gave up because the source called them invalid. A broker is never told so.
+    fn refused(&self) -> u64 {
+        0
     }
 
     /// Breaks the connections of the sources, from outside: the server closes them, or a proxy does. Sources can connect

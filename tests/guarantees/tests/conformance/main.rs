@@ -1,6 +1,7 @@
 //! Every broker adapter of this project passes the suite of the testing kit, and the suite catches adapters that are wrong.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
+mod faults;
 mod kafka;
 mod memory;
 mod nats;
@@ -8,6 +9,7 @@ mod rabbitmq;
 mod redis;
 mod shared;
 mod sqs;
+mod webhooks;
 mod wrong;
 
 #[test]

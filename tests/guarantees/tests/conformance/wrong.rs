@@ -1,6 +1,5 @@
 //! Adapters that are wrong in one way each: the suite catches them, and says where.
 
-use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::num::NonZeroUsize;
@@ -16,40 +15,11 @@ use inbox_runtime::{
     Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
 
+use crate::faults::{FAULT, Fault};
+use crate::webhooks::Webhooks;
+
 const QUEUE: &str = "orders";
 const LEASE: Duration = Duration::from_millis(300);
-
-/// What is wrong.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
-    Nothing,
-    AcksAtDelivery,
-    NeverAcks,
-    DropsHandBacks,
-    IgnoresDelays,
-    DropsRepetitions,
-    LosesOneInTen,
-    AcksAllBefore,
-    AcksAnotherForWhatIsUnknown,
-    IsContentWithAnyToken,
-    CountsTokensAnew,
-    DeliversTooMuch,
-    LosesWhatIsDropped,
-    GoesOnAfterStop,
-    SettlesNothingAfterStop,
-    RepairsPayloads,
-    LosesHeaders,
-    InventsIds,
-    HidesLosses,
-    DoesNotCount,
-    DoesNotExtend,
-    AnswersOnce,
-}
-
-thread_local! {
-    /// The fault of the rigs that this thread makes. As a type parameter it would compile the suite once per fault.
-    static FAULT: Cell<Fault> = const { Cell::new(Fault::Nothing) };
-}
 
 /// The in-memory broker behind a faulty adapter, with a patience of so many seconds.
 struct Wrong<const SECONDS: u64> {
@@ -152,6 +122,10 @@ impl Source for WrongSource {
             _ => prefetch,
         };
         let Assignment { deliveries, settle } = self.source.open(prefetch).await?;
+        if self.fault == Fault::NeverReclaims {
+            // The broker goes on believing that somebody works on what was delivered.
+            std::mem::forget(Arc::clone(&settle));
+        }
         let shared = Arc::new(Shared {
             fault: self.fault,
             settle,
@@ -264,6 +238,7 @@ impl Settle for Shared {
             let is_ack = verdict == Verdict::Ack;
             let answer = match self.fault {
                 Fault::AcksAtDelivery => Ok(()),
+                Fault::SettlesTenAtMost if answers.len() >= 10 => Ok(()),
                 Fault::NeverAcks if is_ack => Ok(()),
                 Fault::SettlesNothingAfterStop if self.stopped.load(Ordering::SeqCst) => Ok(()),
                 Fault::DropsHandBacks => self.one(number, Verdict::Ack).await,
@@ -319,10 +294,10 @@ impl Settle for Shared {
 }
 
 /// The case passes without the fault, and fails with it in these words.
-fn catches<const SECONDS: u64>(case: Case, fault: Fault, says: &str) -> Result<(), String> {
+fn catches<R: Rig>(case: Case, fault: Fault, says: &str) -> Result<(), String> {
     let [right, wrong] = [Fault::Nothing, fault].map(|fault| {
         FAULT.set(fault);
-        run::<Wrong<SECONDS>>(case, module_path!())
+        run::<R>(case, module_path!())
     });
     match (right, wrong) {
         (Outcome::Failed(why), _) => Err(format!("{case:?} fails without a fault: {why}")),
@@ -332,25 +307,26 @@ fn catches<const SECONDS: u64>(case: Case, fault: Fault, says: &str) -> Result<(
 }
 
 /// Most faults show only when the patience runs out, so a short one is tried first. A slow machine needs the long one.
-fn assert_caught(case: Case, fault: Fault, says: &str) {
-    catches::<2>(case, fault, says)
-        .or_else(|_| catches::<20>(case, fault, says))
+fn assert_caught<Short: Rig, Long: Rig>(case: Case, fault: Fault, says: &str) {
+    catches::<Short>(case, fault, says)
+        .or_else(|_| catches::<Long>(case, fault, says))
         .unwrap();
 }
 
 /// One test per fault: the cases that catch it, and what they say.
 macro_rules! caught {
-    ($($name:ident: $fault:ident by $($case:ident $says:literal),+;)+) => {
+    ($short:ty, $long:ty; $($name:ident: $fault:ident by $($case:ident $says:literal),+;)+) => {
         $(
             #[test]
             fn $name() {
-                $(assert_caught(Case::$case, Fault::$fault, $says);)+
+                $(assert_caught::<$short, $long>(Case::$case, Fault::$fault, $says);)+
             }
         )+
     };
 }
 
 caught! {
+    Wrong<2>, Wrong<20>;
     an_ack_at_delivery: AcksAtDelivery by
         Unsettled "`m-2` does not come",
         SuddenEnd "BeforeClaim: not within",
@@ -406,4 +382,22 @@ caught! {
         Lease "was given to another one";
     answers_that_are_missing: AnswersOnce by
         AnyOrder "1 answers to 3 verdicts";
+    acks_beyond_one_request_that_are_not_sent: SettlesTenAtMost by
+        AnyOrder "messages left";
+    what_is_left_behind_and_never_reclaimed: NeverReclaims by
+        Unsettled "`m-2` does not come";
+}
+
+caught! {
+    Webhooks<4>, Webhooks<60>;
+    a_200_before_the_commit: AcceptsAtOnce by
+        Unsettled "`m-2` does not come";
+    a_200_for_a_hand_back: AcceptsHandBacks by
+        HandedBack "`m-1` does not come";
+    a_200_without_an_id: AcceptsWhatIsInvalid by
+        OddIds "refusals of what has no id: 0";
+    a_503_without_an_id: PostponesWhatIsInvalid by
+        OddIds "3 messages left";
+    a_503_without_its_delay: OmitsRetryAfter by
+        Delayed "`m-1`";
 }

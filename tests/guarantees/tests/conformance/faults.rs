@@ -1,0 +1,70 @@
+//! The ways in which an adapter is made wrong on purpose.
+
+use std::cell::Cell;
+
+use axum::body::to_bytes;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::RETRY_AFTER;
+use axum::middleware::Next;
+use axum::response::Response;
+
+/// What is wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Nothing,
+    AcksAtDelivery,
+    NeverAcks,
+    DropsHandBacks,
+    IgnoresDelays,
+    DropsRepetitions,
+    LosesOneInTen,
+    AcksAllBefore,
+    AcksAnotherForWhatIsUnknown,
+    IsContentWithAnyToken,
+    CountsTokensAnew,
+    DeliversTooMuch,
+    LosesWhatIsDropped,
+    GoesOnAfterStop,
+    SettlesNothingAfterStop,
+    RepairsPayloads,
+    LosesHeaders,
+    InventsIds,
+    HidesLosses,
+    DoesNotCount,
+    DoesNotExtend,
+    AnswersOnce,
+    SettlesTenAtMost,
+    NeverReclaims,
+    // Of an HTTP endpoint.
+    AcceptsAtOnce,
+    AcceptsHandBacks,
+    AcceptsWhatIsInvalid,
+    PostponesWhatIsInvalid,
+    OmitsRetryAfter,
+}
+
+thread_local! {
+    /// The fault of the rigs that this thread makes. As a type parameter it would compile the suite once per fault.
+    pub(crate) static FAULT: Cell<Fault> = const { Cell::new(Fault::Nothing) };
+}
+
+/// Middleware that gives a sound endpoint the fault.
+pub(crate) async fn falsify(State(fault): State<Fault>, request: Request, next: Next) -> Response {
+    if fault == Fault::AcceptsAtOnce {
+        let (head, body) = request.into_parts();
+        let body = to_bytes(body, usize::MAX).await.unwrap();
+        tokio::spawn(next.run(Request::from_parts(head, body.into())));
+        return Response::default();
+    }
+    let (mut head, body) = next.run(request).await.into_parts();
+    match (fault, head.status.as_u16()) {
+        (Fault::AcceptsHandBacks, 503) | (Fault::AcceptsWhatIsInvalid, 400) => {
+            head.status = StatusCode::OK
+        }
+        (Fault::PostponesWhatIsInvalid, 400) => head.status = StatusCode::SERVICE_UNAVAILABLE,
+        (Fault::OmitsRetryAfter, _) => drop(head.headers.remove(RETRY_AFTER)),
+        _ => {}
+    }
+    Response::from_parts(head, body)
+}

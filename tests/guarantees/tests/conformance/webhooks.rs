@@ -1,0 +1,223 @@
+//! Webhooks: in the place of a broker there is a sender, which signs and tries again until it hears a 2xx.
+
+use std::collections::VecDeque;
+use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::from_fn_with_state;
+use axum::routing::post;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use hyper_util::client::legacy;
+use inbox_guarantees::http::{Client, Response};
+use inbox_guarantees::unique;
+use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook, serve};
+use inbox_runtime::testing::conformance::{Ability, Rig, Setup, suite};
+use inbox_runtime::{BoxError, Envelope};
+use sha2::Sha256;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+
+use crate::faults::{FAULT, falsify};
+
+const SECRET: &str = "known to both ends, and to nobody else";
+
+/// Messages that the sender works on at a time: more than any case leaves unsettled.
+const IN_FLIGHT: usize = 64;
+
+/// Before the next try, where the endpoint names no time.
+const PAUSE: Duration = Duration::from_millis(50);
+
+suite!(Webhooks<60>);
+
+/// An endpoint and its sender, with a patience of so many seconds.
+pub(crate) struct Webhooks<const SECONDS: u64> {
+    hook: Webhook,
+    sender: Arc<Sender>,
+}
+
+#[async_trait]
+impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
+    type Source = Webhook;
+
+    const PATIENCE: Duration = Duration::from_secs(SECONDS);
+
+    fn lacks(ability: Ability) -> Option<&'static str> {
+        (ability == Ability::ShortWindow)
+            .then_some("a sender that loses patience hangs up, which is a cut connection")
+    }
+
+    async fn fresh(_: Setup) -> Result<Self, BoxError> {
+        // Another test may get the port of a killed process, but not its path.
+        let path = unique("/orders");
+        // This scheme does not sign the id, so a request without one gets as far as the runtime.
+        let hook = Webhook::new(&path, HmacHeader::new("x-signature", SECRET))
+            .type_header("x-type")
+            .keep_header("x-umlaut")
+            .deadline(Duration::from_secs(300))
+            .redelivery_window(Duration::from_secs(3600));
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}{path}", listener.local_addr()?);
+        let sender = Arc::new(Sender::to(url));
+        let router = Router::new()
+            .route(&format!("{path}/join"), post(join))
+            .with_state(Arc::clone(&sender))
+            .merge(hook.router())
+            .layer(from_fn_with_state(FAULT.get(), falsify));
+        tokio::spawn(serve(listener, router, pending()));
+        Ok(Self { hook, sender })
+    }
+
+    fn source(&self) -> Webhook {
+        self.hook.clone()
+    }
+
+    async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
+        for message in messages {
+            self.sender.left.fetch_add(1, Ordering::SeqCst);
+            tokio::spawn(Arc::clone(&self.sender).deliver(message.clone()));
+        }
+        Ok(())
+    }
+
+    async fn left(&self) -> Result<u64, BoxError> {
+        Ok(self.sender.left.load(Ordering::SeqCst))
+    }
+
+    fn refused(&self) -> u64 {
+        self.sender.refused.load(Ordering::SeqCst)
+    }
+
+    async fn cut(&self) -> Result<(), BoxError> {
+        self.sender.is_up.send_modify(|_| {});
+        Ok(())
+    }
+
+    async fn stop(&self) -> Result<(), BoxError> {
+        self.sender.is_up.send_replace(false);
+        Ok(())
+    }
+
+    async fn crash(&self) -> Result<(), BoxError> {
+        self.stop().await
+    }
+
+    async fn start(&self) -> Result<(), BoxError> {
+        self.sender.is_up.send_replace(true);
+        Ok(())
+    }
+
+    fn address(&self) -> String {
+        format!("{}/join", self.sender.home)
+    }
+
+    async fn attach(address: &str) -> Result<Self, BoxError> {
+        let rig = Self::fresh(Setup::Shared).await?;
+        let Sender { client, home, .. } = &*rig.sender;
+        client.post(address, &[], home.clone()).await;
+        Ok(rig)
+    }
+}
+
+/// Another process asks for its share of the requests.
+async fn join(State(sender): State<Arc<Sender>>, url: String) {
+    sender.processes.lock().unwrap().push_back(url);
+}
+
+/// A sender, and the load balancer in front of the application.
+struct Sender {
+    client: Client,
+    /// The endpoint in this process, for when there is no other.
+    home: String,
+    /// The endpoints in other processes, which take turns.
+    processes: Mutex<VecDeque<String>>,
+    /// Each write hangs up on the requests that are out.
+    is_up: watch::Sender<bool>,
+    in_flight: Semaphore,
+    left: AtomicU64,
+    refused: AtomicU64,
+}
+
+impl Sender {
+    fn to(home: String) -> Self {
+        Self {
+            client: Client::default(),
+            home,
+            processes: Mutex::default(),
+            is_up: watch::Sender::new(true),
+            in_flight: Semaphore::new(IN_FLIGHT),
+            left: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+        }
+    }
+
+    async fn deliver(self: Arc<Self>, message: Envelope) {
+        let _place = self.in_flight.acquire().await;
+        loop {
+            let pause = match self.try_once(&message).await {
+                Some(response) if (200..300).contains(&response.status) => break,
+                Some(response) if response.status == 400 => {
+                    self.refused.fetch_add(1, Ordering::SeqCst);
+                    break;
+                }
+                Some(response) => retry_after(&response).unwrap_or(PAUSE),
+                None => PAUSE,
+            };
+            tokio::time::sleep(pause).await;
+        }
+        self.left.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    async fn try_once(&self, message: &Envelope) -> Option<Response> {
+        let mut is_up = self.is_up.subscribe();
+        is_up.wait_for(|is_up| *is_up).await.unwrap();
+        let url = self.next_url();
+        let response = tokio::select! {
+            response = self.client.send(signed(&url, message)) => response,
+            _ = is_up.changed() => return None,
+        };
+        let is_dead = match &response {
+            Ok(response) => response.status == 404,
+            Err(error) => error.downcast_ref().is_some_and(legacy::Error::is_connect),
+        };
+        if is_dead {
+            self.processes.lock().unwrap().retain(|other| *other != url);
+        }
+        response.ok()
+    }
+
+    fn next_url(&self) -> String {
+        let mut processes = self.processes.lock().unwrap();
+        let Some(url) = processes.pop_front() else {
+            return self.home.clone();
+        };
+        processes.push_back(url.clone());
+        url
+    }
+}
+
+fn retry_after(response: &Response) -> Option<Duration> {
+    let seconds = response.header("retry-after")?.parse().unwrap();
+    Some(Duration::from_secs(seconds))
+}
+
+fn signed(url: &str, message: &Envelope) -> Request {
+    let mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes()).unwrap();
+    let signature = mac.chain_update(&message.payload).finalize().into_bytes();
+    let mut request = Request::post(url).header("x-signature", hex::encode(signature));
+    if let Some(id) = &message.id {
+        request = request.header("webhook-id", id.as_bytes());
+    }
+    if let Some(message_type) = &message.message_type {
+        request = request.header("x-type", message_type);
+    }
+    for (name, value) in message.headers.iter() {
+        request = request.header(name, value);
+    }
+    request.body(Body::from(message.payload.clone())).unwrap()
+}
