@@ -10,5 +10,6 @@ mod rabbitmq;
 mod rabbitmq_queues;
 mod redis;
 mod scene;
+mod senders;
 mod sqs;
 mod surroundings;

@@ -1,0 +1,90 @@
+//! Webhooks that the senders' own libraries have signed (`tests/senders`), each sent twice.
+
+use std::future::pending;
+use std::time::Duration;
+
+use inbox_guarantees::{Running, TestDatabase as _};
+use inbox_runtime::brokers::webhooks::{GitHub, Scheme, StandardWebhooks, Stripe, Webhook, serve};
+use inbox_runtime::{Envelope, Inbox, MessageId, Tx, inbox_handler};
+use serde::de::IgnoredAny;
+use sqlx::Postgres;
+use tokio::net::TcpListener;
+use tokio::process::Command;
+
+/// Standard Webhooks decodes it; the others take it as it is.
+const SECRET: &str = "whsec_b25seSBmb3IgdGhlIHRlc3RzIG9mIHNlbmRlcnM/Pz8=";
+
+const INSTALL: &str = "`tests/run` installs node and the libraries of tests/senders";
+
+/// Id, type and body.
+type Hook = (String, String, String);
+
+#[inbox_handler(consumer = "archive")]
+async fn archive(
+    _body: IgnoredAny,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    envelope: Envelope,
+) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO archive VALUES ($1, $2, convert_from($3, 'UTF8'))")
+        .bind(id.as_str())
+        .bind(&envelope.message_type)
+        .bind(&envelope.payload[..])
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+async fn send(sender: &str, url: &str) -> Vec<Hook> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../senders/send.mjs");
+    let node = Command::new("node")
+        .args([script, sender, url, SECRET])
+        .output();
+    let output = node.await.expect(INSTALL);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!errors.contains("MODULE_NOT_FOUND"), "{INSTALL}\n{errors}");
+    assert!(output.status.success(), "{errors}");
+    let hooks = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    hooks.map(Result::unwrap).collect()
+}
+
+async fn assert_one_row_each(sender: &str, scheme: impl Scheme, count: usize) {
+    let sandbox = Postgres::fresh(6).await;
+    let table = "CREATE TABLE archive (id text, type text, body text)";
+    Postgres::run(&sandbox.pool, table).await;
+    let hook = Webhook::new("/hook", scheme).redelivery_window(Duration::from_secs(3600));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/hook", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, hook.router(), pending()));
+    let inbox = Inbox::builder(sandbox.pool.clone())
+        .source(sender, hook)
+        .register(archive::handler());
+    let running = Running::start(inbox.build().await.unwrap());
+
+    let mut sent = send(sender, &url).await;
+    running.stop().await;
+
+    let rows = sqlx::query_as("SELECT id, type, body FROM archive");
+    let mut rows: Vec<Hook> = rows.fetch_all(&sandbox.pool).await.unwrap();
+    assert_eq!((sent.len(), rows.len()), (count, count));
+    sent.sort();
+    rows.sort();
+    for ((id, message_type, body), row) in sent.into_iter().zip(rows) {
+        assert_eq!(row, (format!("{sender}/{id}"), message_type, body));
+    }
+}
+
+#[tokio::test]
+async fn every_example_of_github_makes_one_row() {
+    assert_one_row_each("github", GitHub::new(SECRET), 726).await;
+}
+
+#[tokio::test]
+async fn what_the_library_of_stripe_signs_makes_one_row() {
+    assert_one_row_each("stripe", Stripe::new(SECRET), 12).await;
+}
+
+#[tokio::test]
+async fn what_the_library_of_standard_webhooks_signs_makes_one_row() {
+    assert_one_row_each("standard", StandardWebhooks::new(SECRET), 12).await;
+}
