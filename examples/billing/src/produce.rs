@@ -7,8 +7,8 @@ use inbox_runtime::{Envelope, PublishError, Publisher};
 use crate::OrderPlaced;
 use crate::broker::Broker;
 
-/// How often one order is tried.
-const TRIES: u32 = 5;
+/// How often one order is tried, a second apart: time enough to start again what was killed.
+const TRIES: u32 = 60;
 
 pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, String> {
     let (publisher, destination) = broker.publisher().await?;
@@ -30,7 +30,7 @@ pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, Str
             println!("{number} of {count}");
         }
     }
-    println!("{count} orders in {sent} messages, all confirmed by the broker");
+    println!("{count} orders in {sent} messages, all confirmed");
     Ok(true)
 }
 
@@ -59,7 +59,7 @@ async fn publish(
                     "{order}, try {tried}: {}; trying again with the same id",
                     with_causes(&error)
                 );
-                tokio::time::sleep(Duration::from_millis(500) * tried).await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }

@@ -1,7 +1,9 @@
 //! The example, as its documentation says to try it: on each broker, with the consumer killed in the middle.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use std::net::TcpListener;
 use std::process::Stdio;
+use std::sync::LazyLock;
 
 use inbox_guarantees::{Sandbox, TestDatabase as _, eventually};
 use sqlx::Postgres;
@@ -11,11 +13,22 @@ use tokio::process::{Child, Command};
 /// How many orders are produced.
 const COUNT: &str = "300";
 
+/// On an address that no other test uses, the port stays free while the consumer is dead.
+static WEBHOOK_ADDRESS: LazyLock<String> = LazyLock::new(|| {
+    let free = TcpListener::bind("127.0.0.77:0").unwrap();
+    free.local_addr().unwrap().to_string()
+});
+
 fn billing(sandbox: &Sandbox<Postgres>, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_billing"));
     command
         .args(args)
         .env("DATABASE_URL", &sandbox.url)
+        .env("WEBHOOK_ADDRESS", &*WEBHOOK_ADDRESS)
+        .env(
+            "WEBHOOK_SECRET",
+            "whsec_b25seSBmb3IgdGhlIGJpbGxpbmcgdGVzdHMu",
+        )
         .stdin(Stdio::null())
         .kill_on_drop(true);
     command
@@ -49,11 +62,9 @@ async fn receipts(sandbox: &Sandbox<Postgres>) -> i64 {
 async fn every_order_is_charged_once(broker: &str) {
     let sandbox = Postgres::fresh(2).await;
     let mut consumer = consume(&sandbox, broker).await;
-    let produced = billing(&sandbox, &["produce", COUNT, "--broker", broker])
-        .status()
-        .await
+    let mut producer = billing(&sandbox, &["produce", COUNT, "--broker", broker])
+        .spawn()
         .unwrap();
-    assert!(produced.success(), "{produced}");
     for kills in 1..=2 {
         eventually("some work", || async {
             receipts(&sandbox).await >= 50 * kills
@@ -62,6 +73,8 @@ async fn every_order_is_charged_once(broker: &str) {
         consumer.kill().await.unwrap();
         consumer = consume(&sandbox, broker).await;
     }
+    let produced = producer.wait().await.unwrap();
+    assert!(produced.success(), "{produced}");
     eventually("every order has its receipt", || async {
         receipts(&sandbox).await >= COUNT.parse().unwrap()
     })
@@ -104,6 +117,11 @@ async fn every_order_is_charged_once_on_nats() {
 #[tokio::test]
 async fn every_order_is_charged_once_on_redis() {
     every_order_is_charged_once("redis").await;
+}
+
+#[tokio::test]
+async fn every_order_is_charged_once_on_webhooks() {
+    every_order_is_charged_once("webhooks").await;
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ mod rabbitmq;
 mod redis;
 #[cfg(feature = "sqs")]
 mod sqs;
+mod webhooks;
 
 pub(crate) use common::{Broker, ORDERS};
 
@@ -18,6 +19,7 @@ pub(crate) const NAMES: &str = "\
 --broker nats       at NATS_URL
 --broker redis      at REDIS_URL
 --broker sqs        an emulator at SQS_ENDPOINT; build with --features sqs
+--broker webhooks   none: requests to WEBHOOK_ADDRESS, signed with WEBHOOK_SECRET
 ";
 
 pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
@@ -29,6 +31,7 @@ pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
         "redis" => Ok(&redis::OnRedis),
         #[cfg(feature = "sqs")]
         "sqs" => Ok(&sqs::OnSqs),
+        "webhooks" => Ok(&webhooks::OnWebhooks),
         other => Err(format!("`{other}` is no broker of this build\n\n{NAMES}")),
     }
 }

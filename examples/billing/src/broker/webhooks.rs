@@ -1,0 +1,95 @@
+//! The orders as signed requests, without a broker: `produce` waits for `consume` to answer each.
+
+use std::future::pending;
+use std::time::{Duration, UNIX_EPOCH};
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::http::Request;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
+use inbox_runtime::{BoxError, Envelope, PublishError, Publisher};
+use sha2::Sha256;
+use tokio::net::TcpListener;
+
+use super::common::{Broker, Builder, ORDERS, works};
+use crate::environment;
+
+const TYPE_HEADER: &str = "webhook-type";
+
+pub(super) struct OnWebhooks;
+
+#[async_trait(?Send)]
+impl Broker for OnWebhooks {
+    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
+        let address = address()?;
+        let hook = Webhook::new(format!("/{ORDERS}"), StandardWebhooks::new(secret()?))
+            .type_header(TYPE_HEADER)
+            .redelivery_window(Duration::from_hours(24));
+        works(&hook, "WEBHOOK_SECRET")?;
+        let listener = TcpListener::bind(&address)
+            .await
+            .map_err(|error| format!("WEBHOOK_ADDRESS: cannot listen at `{address}`: {error}"))?;
+        tokio::spawn(serve(listener, hook.router(), pending()));
+        Ok(inbox.source("orders", hook))
+    }
+
+    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
+        let url = format!("http://{}/{ORDERS}", address()?);
+        let key = BASE64_STANDARD
+            .decode(secret()?.trim_start_matches("whsec_"))
+            .map_err(|_| "WEBHOOK_SECRET is not `whsec_` and base64")?;
+        let client = Client::builder(TokioExecutor::new()).build_http();
+        Ok((Box::new(Sender { client, key }), url))
+    }
+}
+
+fn address() -> Result<String, String> {
+    environment("WEBHOOK_ADDRESS", "127.0.0.1:8080")
+}
+
+fn secret() -> Result<String, String> {
+    environment("WEBHOOK_SECRET", "whsec_$(openssl rand -base64 24)")
+}
+
+/// The other company's side, as <https://www.standardwebhooks.com> describes it.
+struct Sender {
+    client: Client<HttpConnector, Body>,
+    key: Vec<u8>,
+}
+
+impl Sender {
+    async fn post(&self, url: &str, envelope: &Envelope) -> Result<(), BoxError> {
+        let id = envelope.id.as_deref().unwrap_or_default();
+        let message_type = envelope.message_type.as_deref().unwrap_or_default();
+        let now = UNIX_EPOCH.elapsed()?.as_secs();
+        let mac = Hmac::<Sha256>::new_from_slice(&self.key)?
+            .chain_update(format!("{id}.{now}."))
+            .chain_update(&envelope.payload);
+        let signature = BASE64_STANDARD.encode(mac.finalize().into_bytes());
+        let request = Request::post(url)
+            .header("webhook-id", id)
+            .header("webhook-timestamp", now)
+            .header("webhook-signature", format!("v1,{signature}"))
+            .header(TYPE_HEADER, message_type)
+            .body(envelope.payload.clone().into())?;
+        match self.client.request(request).await?.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(status.to_string().into()),
+        }
+    }
+}
+
+#[async_trait]
+impl Publisher for Sender {
+    async fn publish(&self, url: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let posted = self.post(url, envelope).await;
+        posted.map_err(|source| PublishError::Failed {
+            destination: url.to_owned(),
+            source,
+        })
+    }
+}
