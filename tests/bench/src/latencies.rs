@@ -15,7 +15,7 @@ pub(crate) struct Table<const N: usize> {
 }
 
 /// Of single messages, in order of size, in microseconds.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Latencies(Vec<f64>);
 
 impl Latencies {

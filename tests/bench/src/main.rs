@@ -23,6 +23,7 @@ mod sqlite;
 mod stopwatch;
 mod stored;
 mod variant;
+mod webhooks;
 mod workload;
 
 use std::process::ExitCode;
@@ -133,6 +134,14 @@ async fn bench(options: &Options) -> Result<()> {
         document.section("From stored to handler", wake_up::ABOUT);
         for path in &paths {
             document.table(&wake_up::table(&mut database, options, *path).await?);
+        }
+    }
+    if options.has(Part::Webhooks) {
+        document.section("Webhooks", webhooks::ABOUT);
+        for path in &paths {
+            let (rates, latencies) = webhooks::tables(&mut database, options, *path).await?;
+            document.table(&rates);
+            document.table(&latencies);
         }
     }
     if options.has(Part::Backlog) {

@@ -15,17 +15,19 @@ pub(crate) enum Part {
     Idle,
     Brokers,
     Stored,
+    Webhooks,
     Backlog,
 }
 
 impl Part {
-    const ALL: [(&'static str, Self); 7] = [
+    const ALL: [(&'static str, Self); 8] = [
         ("messages", Self::Messages),
         ("duplicates", Self::Duplicates),
         ("sqlite", Self::Sqlite),
         ("idle", Self::Idle),
         ("brokers", Self::Brokers),
         ("stored", Self::Stored),
+        ("webhooks", Self::Webhooks),
         ("backlog", Self::Backlog),
     ];
 

@@ -2,7 +2,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod end_to_end;
-mod handlers;
+pub(crate) mod handlers;
 mod plans;
 mod queues;
 pub(crate) mod wake_up;

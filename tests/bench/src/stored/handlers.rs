@@ -38,7 +38,7 @@ pub(super) async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> s
 }
 
 /// Waits until so many effects are committed: the ack of a stored message does not tell.
-pub(super) async fn processed(monitor: Monitor, messages: usize) {
+pub(crate) async fn processed(monitor: Monitor, messages: usize) {
     while monitor.total().processed < messages as u64 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -1,0 +1,181 @@
+//! A stored endpoint beside an axum handler that does one insert.
+
+mod load;
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::post;
+use hmac::Mac as _;
+use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
+use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use sqlx::{Executor as _, PgPool, Postgres};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use self::load::{CONNECTIONS, PATH, SECRET, WARM_UP};
+use crate::database::{Database, Path};
+use crate::latencies::{self, Latencies};
+use crate::messages::in_time;
+use crate::options::Options;
+use crate::results::Table;
+use crate::stopwatch::{Pid, Taken};
+use crate::workload::{OrderPlaced, Work};
+use crate::{Result, framework, stored};
+
+pub(crate) const ABOUT: &str = "\
+Requests until their 200, over 64 connections that each send the next one at once. Every variant runs in `axum::serve`, \
+checks an HMAC and answers after a commit. By hand: one `INSERT .. ON CONFLICT DO NOTHING` of id and body, which nothing \
+ever processes. Pools have the defaults of sqlx, so they ping a connection each time they hand it out.
+
+The framework has its defaults and a pool of 10. With its handlers held back until the last answer \
+it does the same job as the base. With them running they take their part of the same cores, but need not keep up: what \
+is left at the last answer is processed off the clock. The delay is in front of the database; the client's time includes \
+that of the sender.";
+
+/// The default of sqlx.
+const POOL: u32 = 10;
+
+#[derive(Debug, Clone, Copy)]
+enum Variant {
+    ByHand,
+    LargePool,
+    HeldBack,
+    Running,
+}
+
+const VARIANTS: [(Variant, &str); 4] = [
+    (Variant::ByHand, "by hand, pool of 10"),
+    (Variant::LargePool, "by hand, pool of 64"),
+    (Variant::HeldBack, "framework, stored, handlers held back"),
+    (Variant::Running, "framework, stored, handlers running"),
+];
+
+impl Variant {
+    async fn run(
+        self,
+        database: &mut Database,
+        path: Path,
+        requests: usize,
+    ) -> Result<(Taken, Latencies)> {
+        database.empty().await?;
+        let work = Work::of(WARM_UP + requests)?;
+        let connections = match self {
+            Self::LargePool => CONNECTIONS,
+            _ => POOL,
+        };
+        let pool = database.pool(path, connections).await?;
+        let measured = match self {
+            Self::ByHand | Self::LargePool => by_hand(database, &pool, &work).await?,
+            Self::HeldBack => by_framework(database, &pool, &work, false).await?,
+            Self::Running => by_framework(database, &pool, &work, true).await?,
+        };
+        pool.close().await;
+        Ok(measured)
+    }
+}
+
+/// Rates and latencies, of the same runs.
+pub(crate) async fn tables(
+    database: &mut Database,
+    options: &Options,
+    path: Path,
+) -> Result<(Table, latencies::Table<4>)> {
+    let (trial, _) = in_time(Variant::ByHand.run(database, path, 2_000)).await?;
+    let requests = trial.messages_in(options.seconds);
+    let title = format!("Webhooks, {}", path.name());
+    let mut times = latencies::Table {
+        title: format!("{title}: until the answer"),
+        base: "the pool of 10",
+        names: VARIANTS.map(|(_, name)| name),
+        rounds: Vec::new(),
+    };
+    times.rounds.resize_with(options.rounds, Default::default);
+    let mut runs = 0;
+    let rates = Table::of(title, options.rounds, &VARIANTS, async |variant| {
+        let (taken, latencies) = in_time(variant.run(database, path, requests)).await?;
+        times.rounds[runs / VARIANTS.len()][variant as usize] = latencies;
+        runs += 1;
+        Ok(taken)
+    });
+    Ok((rates.await?, times))
+}
+
+async fn under_load(router: Router, work: &Work, server: Pid) -> Result<(Taken, Latencies)> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let serving = tokio::spawn(axum::serve(listener, router).into_future());
+    let measured = load::send(address, work, server).await;
+    serving.abort();
+    measured
+}
+
+async fn by_hand(database: &Database, pool: &PgPool, work: &Work) -> Result<(Taken, Latencies)> {
+    let table = "CREATE TABLE hooks (id TEXT PRIMARY KEY, body BYTEA NOT NULL)";
+    pool.execute(table).await?;
+    let handler = async |pool: axum::extract::State<PgPool>, headers: HeaderMap, body: Bytes| {
+        let inserted = insert(&pool, &headers, &body).await;
+        inserted.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+    };
+    let router = Router::new().route(PATH, post(handler));
+    let measured = under_load(router.with_state(pool.clone()), work, database.server()).await?;
+    let rows = sqlx::query_scalar("SELECT count(*) FROM hooks");
+    let rows: i64 = rows.fetch_one(pool).await?;
+    if usize::try_from(rows)? != work.count() {
+        return Err(format!("{rows} rows for {} requests", work.count()).into());
+    }
+    pool.execute("DROP TABLE hooks").await?;
+    Ok(measured)
+}
+
+async fn insert(pool: &PgPool, headers: &HeaderMap, body: &[u8]) -> Result<()> {
+    let header = |name| headers.get(name).ok_or("a header is missing");
+    let signature = hex::decode(header("x-signature")?).map_err(|_| "not hexadecimal")?;
+    load::mac(body)?.verify_slice(&signature)?;
+    sqlx::query("INSERT INTO hooks VALUES ($1, $2) ON CONFLICT DO NOTHING")
+        .bind(header("webhook-id")?.to_str()?)
+        .bind(body)
+        .execute(pool)
+        .await?;
+    Ok(())
+}
+
+#[inbox_handler(consumer = "bench", mode = "stored")]
+async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(mut gate): State<watch::Receiver<bool>>,
+) -> std::result::Result<(), HandlerError> {
+    gate.wait_for(|is_open| *is_open)
+        .await
+        .map_err(HandlerError::new)?;
+    framework::charge(order, tx, id).await
+}
+
+async fn by_framework(
+    database: &mut Database,
+    pool: &PgPool,
+    work: &Work,
+    handlers_run: bool,
+) -> Result<(Taken, Latencies)> {
+    let hook = Webhook::new(PATH, HmacHeader::new("x-signature", SECRET))
+        .redelivery_window(Duration::from_secs(3600));
+    let router = hook.router();
+    let gate = watch::Sender::new(handlers_run);
+    let inbox = Inbox::builder(pool.clone())
+        .source("orders", hook)
+        .register(charge::handler())
+        .state(gate.subscribe())
+        .build()
+        .await?;
+    let done = stored::handlers::processed(inbox.monitor(), work.count());
+    let running = tokio::spawn(inbox.run_until(done));
+    let measured = under_load(router, work, database.server()).await?;
+    gate.send_replace(true);
+    running.await?;
+    database.check(work.count()).await?;
+    Ok(measured)
+}
