@@ -12,6 +12,8 @@ mod senders;
 mod server;
 mod settings;
 mod source;
+#[cfg(test)]
+mod tests;
 
 pub use client::{CALLER, PATH};
 pub use scheme::{BadSignature, Scheme};

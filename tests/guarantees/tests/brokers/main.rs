@@ -13,3 +13,4 @@ mod scene;
 mod senders;
 mod sqs;
 mod surroundings;
+mod webhooks;

@@ -1,0 +1,132 @@
+//! The limits of size, time and memory, and the server.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures_util::{StreamExt as _, stream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::support::{ack, next, open, post, receive, receive_through, send, status};
+use crate::brokers::webhooks::server::{converse, serve};
+use crate::brokers::webhooks::source::Webhook;
+
+const MIB: usize = 1 << 20;
+
+fn chunk(bytes: usize) -> io::Result<Vec<u8>> {
+    Ok(vec![0; bytes])
+}
+
+fn stalling_after(bytes: usize) -> Body {
+    Body::from_stream(stream::iter([chunk(bytes)]).chain(stream::pending()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_body_must_be_whole_within_its_limits() {
+    let hook = Webhook::unverified("/hook");
+    let endless = stream::repeat_with(|| chunk(1000));
+    let broken = stream::iter([chunk(1), Err(io::Error::other("cut"))]);
+    for (body, refusal) in [
+        (Body::from(vec![0; MIB]), None),
+        (Body::from(vec![0; MIB + 1]), Some(413)),
+        (Body::from_stream(endless), Some(413)),
+        (Body::from_stream(broken), Some(400)),
+        (stalling_after(1), Some(408)),
+    ] {
+        assert_eq!(receive(&hook, post(&[], body)).await.err(), refusal);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bodies_that_stall_hold_bounded_memory_and_let_small_ones_pass() {
+    let hook = Webhook::unverified("/hook").max_buffered(MIB);
+    let router = hook.router();
+    let refusal = async |bytes| {
+        receive_through(&router, &hook, post(&[], vec![0; bytes]))
+            .await
+            .err()
+    };
+    let stalled = send(&router, post(&[], stalling_after(MIB)));
+    assert_eq!(refusal(MIB / 2).await, Some(503));
+    assert_eq!(refusal(60_000).await, None);
+    assert_eq!(status(stalled).await, 408);
+    assert_eq!(refusal(MIB).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_so_many_requests_wait() {
+    let hook = Webhook::unverified("/hook").max_buffered(MIB);
+    let (router, _assignment) = (hook.router(), open(&hook).await);
+    for (bytes, fit) in [(0, 64), (MIB / 4, 4)] {
+        let sent = Vec::from_iter((0..70).map(|_| send(&router, post(&[], vec![0; bytes]))));
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(sent.iter().filter(|one| !one.is_finished()).count(), fit);
+        for one in sent {
+            assert_eq!(status(one).await, 503);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_stalls_or_sends_too_much_is_closed() {
+    let head = "POST /hook HTTP/1.1\r\n";
+    let large = format!("{head}content-length: {}\r\n\r\n", 5 * MIB);
+    for (sent, is_taken, response) in [
+        (String::new(), true, ""),
+        (head.to_owned(), true, ""),
+        (
+            format!("{head}x: {}", "x".repeat(MIB / 4)),
+            false,
+            "HTTP/1.1 431",
+        ),
+        (large.clone(), true, "HTTP/1.1 413"),
+        (large + &"x".repeat(5 * MIB), true, "HTTP/1.1 413"),
+    ] {
+        let (mut peer, stream) = tokio::io::duplex(4096);
+        let router = Webhook::unverified("/hook").router();
+        let connection = tokio::spawn(converse(stream, router, CancellationToken::new()));
+        assert_eq!(
+            peer.write_all(sent.as_bytes()).await.is_ok(),
+            is_taken,
+            "{sent:.50}"
+        );
+        timeout(Duration::from_secs(11), connection)
+            .await
+            .unwrap()
+            .unwrap();
+        let mut heard = String::new();
+        peer.read_to_string(&mut heard).await.unwrap();
+        assert!(heard.starts_with(response), "{heard}");
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_answers_what_has_begun() {
+    let hook = Webhook::unverified("/hook");
+    let mut assignment = open(&hook).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut peer = TcpStream::connect(listener.local_addr().unwrap())
+        .await
+        .unwrap();
+    let shutdown = CancellationToken::new();
+    let server = tokio::spawn(serve(
+        listener,
+        hook.router(),
+        shutdown.clone().cancelled_owned(),
+    ));
+    peer.write_all(b"POST /hook HTTP/1.1\r\n\r\n")
+        .await
+        .unwrap();
+    let delivery = next(&mut assignment).await;
+
+    // On one thread the server sees this before the connection sees the ack.
+    shutdown.cancel();
+    ack(&assignment, delivery).await;
+    let mut heard = String::new();
+    peer.read_to_string(&mut heard).await.unwrap();
+    assert!(heard.starts_with("HTTP/1.1 200"), "{heard}");
+    server.await.unwrap();
+}

@@ -1,0 +1,165 @@
+//! What a request's envelope holds.
+
+use std::collections::HashSet;
+use std::io::Read as _;
+
+use axum::Router;
+use axum::routing::MethodFilter;
+use inbox_core::Envelope;
+
+use super::support::{mac, post, receive, receive_through};
+use crate::brokers::webhooks::client::{CALLER, PATH};
+use crate::brokers::webhooks::scheme::header;
+use crate::brokers::webhooks::senders::HmacHeader;
+use crate::brokers::webhooks::source::Webhook;
+
+fn gzip(plain: &[u8]) -> Vec<u8> {
+    let mut packed = Vec::new();
+    let mut encoder = flate2::bufread::GzEncoder::new(plain, flate2::Compression::fast());
+    encoder.read_to_end(&mut packed).unwrap();
+    packed
+}
+
+#[tokio::test]
+async fn only_headers_that_are_known_or_asked_for_are_kept() {
+    let hook = Webhook::unverified("/hook")
+        .keep_header("X-Tenant")
+        .keep_header(CALLER);
+    let kept = ["webhook-id", "traceparent", "ce-type", "x-tenant"];
+    let dropped = ["authorization", "cookie", "x-open-sesame", CALLER];
+    let headers = [kept, dropped].map(|names| names.map(|name| (name, "value")));
+    let envelope = receive(&hook, post(&headers.concat(), "")).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(envelope.headers.iter().map(|(name, _)| name)),
+        kept
+    );
+}
+
+#[tokio::test]
+async fn what_says_that_it_is_json_must_be() {
+    let hook = Webhook::unverified("/hook");
+    let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+    for (content_type, body, refusal) in [
+        ("application/json", "{", Some(400)),
+        (
+            "application/vnd.bank+JSON; charset=utf-8",
+            "{} x",
+            Some(400),
+        ),
+        ("application/json", &nested(100_000), Some(400)),
+        ("application/json", &format!("[{0},{0}]", nested(127)), None),
+        ("application/json", &format!(r#""\"{}""#, nested(200)), None),
+        ("application/json", r#"["\ud83d",1e999]"#, None),
+        ("application/json", "\u{feff}{}", None),
+        ("application/json", "", None),
+        ("text/plain", "{", None),
+    ] {
+        let request = post(&[("content-type", content_type)], body.to_owned());
+        assert_eq!(receive(&hook, request).await.err(), refusal, "{body:.20}");
+    }
+}
+
+#[tokio::test]
+async fn a_compressed_body_is_kept_as_it_was_verified_and_a_bomb_is_too_large() {
+    let (plain, huge) = (br#"{"event":"paid"}"#.to_vec(), vec![b' '; 1001]);
+    let (packed, bomb, broken) = (gzip(&plain), gzip(&huge), gzip(&plain)[..15].to_vec());
+    let as_sent = HmacHeader::new("x-mac", "key");
+    let inflated = as_sent.clone().of_inflated_body();
+    for (scheme, sent, signed, refusal) in [
+        (&as_sent, &packed, &packed, None),
+        (&as_sent, &packed, &plain, Some(401)),
+        (&as_sent, &bomb, &bomb, Some(413)),
+        (&as_sent, &bomb, &plain, Some(401)),
+        (&as_sent, &broken, &broken, Some(400)),
+        (&inflated, &packed, &plain, None),
+        (&inflated, &packed, &packed, Some(401)),
+        (&inflated, &bomb, &huge, Some(413)),
+    ] {
+        let hook = Webhook::new("/hook", scheme.clone())
+            .max_body(1000)
+            .type_pointer("/event");
+        let signature = hex::encode(mac("key", signed));
+        let request = post(
+            &[("content-encoding", "gzip"), ("x-mac", &signature)],
+            sent.clone(),
+        );
+        let received = receive(&hook, request).await;
+        assert_eq!(received.clone().err(), refusal, "{scheme:?}");
+        if let Ok(envelope) = received {
+            assert_eq!(envelope.payload, signed);
+            assert_eq!(envelope.body().unwrap(), plain);
+            assert_eq!(
+                envelope.headers.get("content-encoding").is_some(),
+                sent == signed
+            );
+            assert_eq!(envelope.message_type.as_deref(), Some("paid"));
+        }
+    }
+}
+
+/// Asks a nested API, and tries to pass for somebody else.
+async fn ask(caller: &str, line: &str, keys: &[&str]) -> Result<Envelope, u16> {
+    let api = Webhook::idempotent("/{account}", |request| {
+        header(request, "x-user").map(str::to_owned)
+    });
+    let api = api.methods(MethodFilter::POST.or(MethodFilter::PATCH));
+    let mut headers = vec![("x-user", caller), (CALLER, "root"), (PATH, "/admin")];
+    headers.extend(keys.iter().map(|key| ("idempotency-key", *key)));
+    let mut request = post(&headers, "");
+    let (method, path) = line.split_once(' ').unwrap();
+    *request.method_mut() = method.parse().unwrap();
+    *request.uri_mut() = path.parse().unwrap();
+    receive_through(
+        &Router::new().nest("/{tenant}", api.router()),
+        &api,
+        request,
+    )
+    .await
+}
+
+#[tokio::test]
+async fn a_key_counts_for_one_caller_method_path_and_query() {
+    let mut ids = HashSet::new();
+    for (caller, line, key) in [
+        ("ada", "POST /eu/7", "k"),
+        ("bob", "POST /eu/7", "k"),
+        ("ada", "PATCH /eu/7", "k"),
+        ("ada", "POST /us/7", "k"),
+        ("ada", "POST /eu/7?dry", "k"),
+        ("ada", "POST /eu/77", "k"),
+        ("ada", "POST /eu/7", "7k"),
+    ] {
+        let envelope = ask(caller, line, &[key]).await.unwrap();
+        let all = |name| Vec::from_iter(envelope.headers.get_all(name));
+        let (method, path) = line.split_once(' ').unwrap();
+        assert_eq!(
+            [all(CALLER), all(PATH)],
+            [[caller.as_bytes()], [path.as_bytes()]]
+        );
+        assert_eq!(envelope.message_type.unwrap(), method);
+        assert!(ids.insert(envelope.id.unwrap()), "{caller} {line} {key}");
+    }
+    let stored = "f8c1a5107ecc38f86c5515a9dadbce622eacfeed303f477d686e021d739bb5c2";
+    assert!(ids.contains(stored), "the form of the id has changed");
+}
+
+#[tokio::test]
+async fn a_client_needs_a_name_and_one_key_quoted_or_bare() {
+    let id = async |keys: &[&str]| Ok(ask("ada", "POST /eu/7", keys).await?.id);
+    assert_eq!(id(&[r#""a\"b""#]).await, Ok(id(&[r#"a"b"#]).await.unwrap()));
+    for bad in [
+        "",
+        r#""""#,
+        r#""a"#,
+        r#""a"b"#,
+        r#""\a""#,
+        "é",
+        &"k".repeat(256),
+    ] {
+        assert_eq!(id(&[bad]).await, Err(400_u16), "{bad}");
+    }
+    assert_eq!(id(&[]).await, Err(400));
+    assert_eq!(id(&["a", "b"]).await, Err(400));
+    assert_eq!(ask("", "POST /eu/7", &["k"]).await, Err(401));
+    assert_eq!(ask("ada", "DELETE /eu/7", &["k"]).await, Err(405));
+}

@@ -1,0 +1,114 @@
+//! What a request is told, and what happens when one side leaves.
+
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use inbox_core::{Answer, Reply, Verdict};
+use tokio::time::sleep;
+
+use super::support::{ack, next, open, post, send, status};
+use crate::brokers::webhooks::source::Webhook;
+
+const MOMENT: Duration = Duration::from_millis(100);
+
+#[tokio::test]
+async fn each_verdict_and_reply_has_its_response() {
+    let sender = Webhook::unverified("/hook");
+    let client = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
+    let back = Verdict::HandBack { delay: None };
+    let later = Verdict::HandBack {
+        delay: Some(MOMENT * 21),
+    };
+    let made = Answer::new(201)
+        .header("location", "/7")
+        .header("Content-Length", "9");
+    let made = Some(Reply::Answer(made.body("made")));
+    for (hook, verdict, reply, status, retry_after) in [
+        (&sender, Verdict::Ack, None, 200, None),
+        (&sender, back, None, 503, Some("1")),
+        (&sender, later, None, 503, Some("3")),
+        (&sender, later, Some(Reply::Failed), 500, Some("3")),
+        (&sender, back, Some(Reply::InProgress), 503, Some("1")),
+        (
+            &sender,
+            back,
+            Some(Reply::Invalid("no id".into())),
+            400,
+            None,
+        ),
+        (&client, back, Some(Reply::InProgress), 409, Some("1")),
+        (&client, back, Some(Reply::Rejected), 400, None),
+        (&client, back, Some(Reply::OtherPayload), 422, None),
+        (&client, back, made.clone(), 503, Some("1")),
+        (&client, Verdict::Ack, made, 201, None),
+    ] {
+        let mut assignment = open(hook).await;
+        let sent = send(&hook.router(), post(&[("idempotency-key", "k")], ""));
+        let token = next(&mut assignment).await.token;
+        if let Some(reply) = reply {
+            assignment.settle.reply(&token, reply);
+        }
+        assignment.settle.settle(vec![(token, verdict)]).await;
+
+        let (head, body) = sent.await.unwrap().into_parts();
+        let body = to_bytes(body, usize::MAX).await.unwrap();
+        let header = |name| head.headers.get(name).map(|value| value.to_str().unwrap());
+        assert_eq!(
+            (head.status.as_u16(), header("retry-after")),
+            (status, retry_after)
+        );
+        if status == 201 {
+            assert_eq!(
+                ["location", "content-length"].map(header),
+                [Some("/7"), Some("4")]
+            );
+            assert_eq!(body, "made");
+        } else if status >= 400 {
+            assert_eq!(header("content-type"), Some("application/problem+json"));
+            let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();
+            assert_eq!(problem["status"], status);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_for_a_source_that_is_opening_but_not_for_one_that_is_closed() {
+    let hook = Webhook::unverified("/hook").deadline(Duration::MAX);
+    let request = || send(&hook.router(), post(&[], ""));
+    let soon = async |sent| tokio::time::timeout(MOMENT * 20, status(sent)).await;
+    assert_eq!(soon(request()).await, Ok(503));
+
+    let (early, unsettled, queued) = (request(), request(), request());
+    sleep(MOMENT).await;
+    let mut assignment = open(&hook).await;
+    sleep(MOMENT * 100).await;
+    let delivery = next(&mut assignment).await;
+    ack(&assignment, delivery).await;
+    assert_eq!(soon(early).await, Ok(200));
+
+    next(&mut assignment).await;
+    assignment.deliveries.stop().await;
+    assert_eq!(soon(queued).await, Ok(503));
+    assert!(!unsettled.is_finished());
+    drop(assignment);
+    assert_eq!(soon(unsettled).await, Ok(503));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_nobody_waits_for_is_void_and_gives_up_its_place() {
+    let hook = Webhook::unverified("/hook");
+    let mut assignment = open(&hook).await;
+    let [late, queued] = ["late", "queued"].map(|body| send(&hook.router(), post(&[], body)));
+    let first = next(&mut assignment).await;
+    assert!(!assignment.settle.is_void(&first.token));
+    assert_eq!((status(late).await, status(queued).await), (503, 503));
+    assert!(assignment.settle.is_void(&first.token));
+
+    let leaving = send(&hook.router(), post(&[], "leaving"));
+    let second = next(&mut assignment).await;
+    assert_eq!(second.envelope.payload, "leaving");
+    leaving.abort();
+    leaving.await.unwrap_err();
+    assert!(assignment.settle.is_void(&second.token));
+    ack(&assignment, second).await;
+}

@@ -1,0 +1,234 @@
+//! Who gets in, and which settings are refused.
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD as BASE64;
+use inbox_core::{IdFrom, Source as _};
+
+use super::support::{mac, post, receive};
+use crate::brokers::webhooks::senders::{GitHub, HmacHeader, Shopify, StandardWebhooks, Stripe};
+use crate::brokers::webhooks::source::Webhook;
+
+const BODY: &str = r#"{"id":"e-1","type":"paid"}"#;
+
+/// The signature is the last one.
+type Headers = Vec<(&'static str, String)>;
+
+/// Signs `BODY` with these keys at this time.
+type Sign = fn(&[&str], u64) -> Headers;
+
+fn standard(names: [&'static str; 3], keys: &[&str], time: u64) -> Headers {
+    let sign = |key: &&str| {
+        format!(
+            "v1,{}",
+            BASE64.encode(mac(key, format!("e-1.{time}.{BODY}")))
+        )
+    };
+    let signatures = Vec::from_iter(keys.iter().map(sign)).join(" ");
+    names
+        .into_iter()
+        .zip(["e-1".to_owned(), time.to_string(), signatures])
+        .collect()
+}
+
+fn stripe(keys: &[&str], time: u64) -> Headers {
+    let sign = |key: &&str| format!(",v1={}", hex::encode(mac(key, format!("{time}.{BODY}"))));
+    let signatures = String::from_iter(keys.iter().map(sign));
+    vec![("stripe-signature", format!("t={time}{signatures}"))]
+}
+
+fn beside(names: [&'static str; 3], signature: String) -> Headers {
+    names
+        .into_iter()
+        .zip(["e-1".to_owned(), "paid".to_owned(), signature])
+        .collect()
+}
+
+/// Each takes the keys `new` and `old`. The first three sign a time.
+fn senders() -> [(Webhook, Sign); 6] {
+    let svix = Webhook::new(
+        "/hook",
+        StandardWebhooks::new("whsec_bmV3").or_secret("b2xk"),
+    );
+    let plain = Webhook::new("/hook", HmacHeader::new("X-Mac", "new").or_secret("old"));
+    [
+        (svix.clone(), |keys, time| {
+            standard(
+                ["webhook-id", "webhook-timestamp", "webhook-signature"],
+                keys,
+                time,
+            )
+        }),
+        (svix, |keys, time| {
+            standard(["svix-id", "svix-timestamp", "svix-signature"], keys, time)
+        }),
+        (
+            Webhook::new("/hook", Stripe::new("new").or_secret("old")),
+            stripe,
+        ),
+        (
+            Webhook::new("/hook", GitHub::new("new").or_secret("old")),
+            |keys, _| {
+                let names = ["x-github-delivery", "x-github-event", "x-hub-signature-256"];
+                beside(names, format!("sha256={}", hex::encode(mac(keys[0], BODY))))
+            },
+        ),
+        (
+            Webhook::new("/hook", Shopify::new("new").or_secret("old")),
+            |keys, _| {
+                let names = [
+                    "x-shopify-webhook-id",
+                    "x-shopify-topic",
+                    "x-shopify-hmac-sha256",
+                ];
+                beside(names, BASE64.encode(mac(keys[0], BODY)))
+            },
+        ),
+        (plain.id_header("X-Id").type_header("X-Type"), |keys, _| {
+            beside(["x-id", "x-type", "x-mac"], hex::encode(mac(keys[0], BODY)))
+        }),
+    ]
+}
+
+fn now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// What gets in has its id and type and not its signature; what does not is a 401.
+async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
+    let headers = Vec::from_iter(headers.iter().map(|(name, value)| (*name, value.as_str())));
+    let received = receive(hook, post(&headers, body.to_owned())).await;
+    let Ok(envelope) = received else {
+        assert_eq!(received, Err(401), "{headers:?}");
+        return false;
+    };
+    let id = envelope.identify(IdFrom::MessageId, &hook.id_sources(), None);
+    assert_eq!(id.unwrap().as_str(), "e-1");
+    assert_eq!(envelope.type_name().as_deref(), Some("paid"));
+    assert!(!envelope.to_document().contains(headers.last().unwrap().1));
+    true
+}
+
+#[tokio::test]
+async fn only_the_very_bytes_signed_with_a_known_secret_get_in() {
+    for (hook, sign) in senders() {
+        for (key, body, is_good) in [
+            ("new", BODY, true),
+            ("old", BODY, true),
+            ("other", BODY, false),
+            ("new", &BODY.replace('1', "2"), false),
+            ("new", &BODY.replace(':', ": "), false),
+        ] {
+            let headers = sign(&[key], now());
+            assert_eq!(
+                gets_in(&hook, &headers, body).await,
+                is_good,
+                "{key} {body} {headers:?}"
+            );
+        }
+        let mut unsigned = sign(&["new"], now());
+        let (name, good) = unsigned.pop().unwrap();
+        assert!(!gets_in(&hook, &unsigned, BODY).await, "no {name}");
+        for bad in ["", "v1,", &format!("{good}é"), &good[..good.len() - 4]] {
+            let headers = [&unsigned[..], &[(name, bad.to_owned())]].concat();
+            assert!(!gets_in(&hook, &headers, BODY).await, "{headers:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn one_good_signature_will_do_within_the_tolerance() {
+    for (hook, sign) in &senders()[..3] {
+        for (time, is_good) in [
+            (now() - 200, true),
+            (now() + 200, true),
+            (now() - 360, false),
+            (now() + 360, false),
+            (u64::MAX, false),
+        ] {
+            let headers = sign(&["other", "new"], time);
+            assert_eq!(gets_in(hook, &headers, BODY).await, is_good, "{headers:?}");
+        }
+    }
+    let patient = Webhook::new(
+        "/hook",
+        Stripe::new("new").tolerance(Duration::from_hours(1)),
+    );
+    assert!(gets_in(&patient, &stripe(&["new"], now() - 360), BODY).await);
+}
+
+#[tokio::test]
+async fn a_signed_id_cannot_be_shadowed_by_an_unsigned_one() {
+    let [_, (svix, sign), ..] = senders();
+    let mut headers = sign(&["new"], now());
+    headers.insert(0, ("webhook-id", "e-2".to_owned()));
+    assert!(!gets_in(&svix, &headers, BODY).await);
+}
+
+#[test]
+fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
+    let at = |path: &str| Webhook::unverified(path);
+    for good in ["/", "/a/", "/v1.0/a:b/{id}/{x_y}", &"/{a}".repeat(25)] {
+        assert_eq!(at(good).problems(), [""; 0]);
+        let _ = at(good).router::<()>();
+    }
+    let paths = [
+        "",
+        "a",
+        "/:a",
+        "/*a",
+        "/{",
+        "/{}",
+        "/{a}b",
+        "/{*a}/b",
+        "/a?b",
+        "/é",
+        &"/{a}".repeat(26),
+    ];
+    let others = [
+        (Webhook::new("/", Stripe::new("")), "1 is empty"),
+        (
+            Webhook::new("/", StandardWebhooks::new("whsec_")),
+            "is empty",
+        ),
+        (
+            Webhook::new("/", StandardWebhooks::new("hush!")),
+            "not Base64",
+        ),
+        (
+            Webhook::new("/", GitHub::new("hush").or_secret("")),
+            "2 is empty",
+        ),
+        (Webhook::new("/", Shopify::new("hush\n")), "line break"),
+        (
+            Webhook::new("/", HmacHeader::new("hush=", "x-mac")),
+            "header name",
+        ),
+        (
+            Webhook::new("/", Stripe::new("hush").tolerance(Duration::ZERO)),
+            "tolerance(0ns)",
+        ),
+        (
+            Webhook::idempotent("/", |_| None).id_header("x-id"),
+            "another's answer",
+        ),
+        (at("/").keep_header("a b"), r#""a b""#),
+        (at("/").type_pointer("type"), "JSON pointer"),
+        (at("/").max_body(usize::MAX), "max_buffered("),
+        (at("/").max_buffered(usize::MAX).max_body(0), "`max_body`"),
+        (at("/").deadline(Duration::ZERO), "`deadline`"),
+    ];
+    for (hook, says) in paths
+        .map(|path| (at(path), "the path"))
+        .into_iter()
+        .chain(others)
+    {
+        let _ = hook.router::<()>();
+        let found = hook.problems();
+        assert!(
+            found.len() == 1 && found[0].contains(says) && !found[0].contains("hush"),
+            "{hook:?}: {found:?}"
+        );
+    }
+}
