@@ -1,0 +1,91 @@
+//! A bank reports payments by webhook: send the README's `curl` line as often as you like, and it is booked once.
+
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::time::Duration;
+
+use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook, serve};
+use inbox_runtime::{BoxError, Inbox, Tx, inbox_handler};
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{Sqlite, SqlitePool};
+use tokio::net::TcpListener;
+
+const ADDRESS: &str = "127.0.0.1:3000";
+
+/// Sign a body of your own with `printf %s "$body" | openssl dgst -sha256 -hmac example-secret`.
+const SECRET: &str = "example-secret";
+
+#[derive(serde::Deserialize)]
+struct Payment {
+    account: String,
+    cents: i64,
+}
+
+/// The id is taken from the body, since this bank signs nothing else.
+#[inbox_handler(consumer = "bookings", id = "payload:/id", mode = "stored")]
+async fn book(payment: Payment, tx: &mut Tx<Sqlite>) -> Result<(), sqlx::Error> {
+    sqlx::query("INSERT INTO bookings (account, cents) VALUES (?, ?)")
+        .bind(&payment.account)
+        .bind(payment.cents)
+        .execute(&mut *tx)
+        .await?;
+    println!("booking {} cents for {}", payment.cents, payment.account);
+    Ok(())
+}
+
+async fn run(
+    pool: &SqlitePool,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), BoxError> {
+    let bank = Webhook::new("/bank", HmacHeader::new("x-signature", SECRET));
+    let inbox = Inbox::builder(pool.clone())
+        .source("bank", bank.clone())
+        .register(book::handler())
+        // Senders let people resend an event for up to 30 days.
+        .retention(Duration::from_hours(31 * 24))
+        .migrate_on_start()
+        .build()
+        .await?;
+    inbox
+        .run_until(serve(listener, bank.router(), shutdown))
+        .await;
+    Ok(())
+}
+
+async fn open_books(folder: &Path) -> Result<SqlitePool, sqlx::Error> {
+    let options = SqliteConnectOptions::new()
+        .filename(folder.join("books.db"))
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal);
+    let pool = SqlitePool::connect_with(options).await?;
+    // No unique key, on purpose: nothing but the inbox prevents a second row.
+    sqlx::query("CREATE TABLE bookings (account TEXT, cents INTEGER)")
+        .execute(&pool)
+        .await?;
+    Ok(pool)
+}
+
+async fn bookings(pool: &SqlitePool) -> Result<Vec<(String, i64)>, sqlx::Error> {
+    sqlx::query_as("SELECT account, cents FROM bookings")
+        .fetch_all(pool)
+        .await
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let folder = tempfile::tempdir()?;
+    let pool = open_books(folder.path()).await?;
+    let listener = TcpListener::bind(ADDRESS)
+        .await
+        .map_err(|error| format!("cannot listen on {ADDRESS}: {error}"))?;
+    println!(
+        "listening on http://{ADDRESS}/bank; send the README's `curl` line twice, then press Ctrl-C"
+    );
+    let ctrl_c = async { drop(tokio::signal::ctrl_c().await) };
+    run(&pool, listener, ctrl_c).await?;
+    println!("\nin the books: {:?}", bookings(&pool).await?);
+    Ok(())
+}

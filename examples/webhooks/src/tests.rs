@@ -1,0 +1,47 @@
+//! The README's line does what it says.
+
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use super::*;
+
+#[tokio::test]
+async fn the_curl_line_of_the_readme_sent_twice_books_once() -> Result<(), BoxError> {
+    let readme = include_str!("../../../README.md");
+    let rest = &readme[readme.find("\ncurl ").unwrap()..];
+    let (line, _) = rest.split_once("\n```").unwrap();
+
+    let folder = tempfile::tempdir()?;
+    let pool = open_books(folder.path()).await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    // The README's port may be taken, and on a busy machine the first request may be too early.
+    let line = format!(
+        "{line} --connect-to {ADDRESS}:{} --noproxy '*' --retry 5",
+        listener.local_addr()?
+    );
+    let send_twice = async {
+        for _ in 0..2 {
+            let output = Command::new("sh")
+                .args(["-c", &line])
+                .output()
+                .await
+                .unwrap();
+            assert!(
+                String::from_utf8_lossy(&output.stdout).contains("200 OK"),
+                "{output:?}"
+            );
+        }
+        let unfinished = "SELECT 1 FROM inbox_messages WHERE status <> 'done'";
+        while sqlx::query(unfinished)
+            .fetch_optional(&pool)
+            .await
+            .unwrap()
+            .is_some()
+        {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_mins(2), run(&pool, listener, send_twice)).await??;
+    assert_eq!(bookings(&pool).await?, [("ada".to_owned(), 4200)]);
+    Ok(())
+}
