@@ -122,7 +122,7 @@ impl Deliveries for StreamDeliveries {
         };
         received.map_err(|error| {
             session.lose(error.clone());
-            SourceError::caused(format!("lost {}", session.group), error)
+            SourceError::new(format!("lost {}: {error}", session.group))
         })
     }
 

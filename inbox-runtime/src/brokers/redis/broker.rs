@@ -105,7 +105,7 @@ impl Redis {
                 ErrorKind::AuthenticationFailed => {
                     SourceError::new(format!("Redis at {address} refuses user and password"))
                 }
-                _ => SourceError::caused(format!("Redis at {address} cannot be reached"), error),
+                _ => SourceError::new(format!("Redis at {address} cannot be reached: {error}")),
             }
         })
     }

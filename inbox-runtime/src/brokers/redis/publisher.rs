@@ -66,7 +66,7 @@ impl RedisPublisher {
             *self.connection.lock().await = None;
             answers = adds.query_async(&mut self.connection().await?).await;
         }
-        answers.map_err(|error| SourceError::caused("Redis did not answer", error))
+        answers.map_err(|error| SourceError::new(format!("Redis did not answer: {error}")))
     }
 
     /// Adds all in one round trip, and answers each.

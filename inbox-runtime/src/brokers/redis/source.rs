@@ -53,7 +53,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// # Permissions
 ///
-/// `~STREAM +@stream +eval`, and `+info` to check the server's version and eviction policy.
+/// `~STREAM +@stream +eval`, `+select` for a database other than 0, and `+info` to check the server's version and eviction policy.
 #[derive(Debug, Clone)]
 pub struct RedisSource {
     broker: Redis,
@@ -141,8 +141,8 @@ impl RedisSource {
         Ok(learned)
     }
 
-    fn failed(&self, error: RedisError) -> SourceError {
-        SourceError::caused(format!("{} cannot be used", self.group), error)
+    fn failed(&self, error: &RedisError) -> SourceError {
+        SourceError::new(format!("{} cannot be used: {error}", self.group))
     }
 }
 
@@ -185,13 +185,13 @@ impl Source for RedisSource {
     async fn learn(&self, _needs: &Needs) -> Result<Learned, SourceError> {
         let mut conn = self.broker.connect(ANSWER_TIMEOUT).await?;
         let learned = self.inspect(&mut conn).await;
-        learned.map_err(|error| self.failed(error))
+        learned.map_err(|error| self.failed(&error))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let mut for_acks = self.broker.connect(ANSWER_TIMEOUT).await?;
         let joined = self.group.join(&mut for_acks).await;
-        joined.map_err(|error| self.failed(error))?;
+        joined.map_err(|error| self.failed(&error))?;
         let for_reads = self.broker.connect(ANSWER_TIMEOUT).await?;
         let session = Session::start(self.group.clone(), for_acks, prefetch.get());
         let field = self.payload_field.clone();
