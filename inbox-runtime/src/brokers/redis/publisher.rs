@@ -68,9 +68,23 @@ impl RedisPublisher {
         }
         answers.map_err(|error| SourceError::new(format!("Redis did not answer: {error}")))
     }
+}
 
-    /// Adds all in one round trip, and answers each.
-    async fn add(&self, stream: &str, envelopes: &[Envelope]) -> Vec<Result<(), PublishError>> {
+#[async_trait]
+impl Publisher for RedisPublisher {
+    async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let answers = self
+            .publish_all(destination, std::slice::from_ref(envelope))
+            .await;
+        answers.into_iter().collect()
+    }
+
+    /// Adds all in one round trip.
+    async fn publish_all(
+        &self,
+        stream: &str,
+        envelopes: &[Envelope],
+    ) -> Vec<Result<(), PublishError>> {
         if envelopes.is_empty() {
             return Vec::new();
         }
@@ -104,14 +118,6 @@ impl RedisPublisher {
             .into_iter()
             .map(|answer| answer.map_err(|why| why.at(stream)))
             .collect()
-    }
-}
-
-#[async_trait]
-impl Publisher for RedisPublisher {
-    async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let answers = self.add(destination, std::slice::from_ref(envelope)).await;
-        answers.into_iter().collect()
     }
 }
 

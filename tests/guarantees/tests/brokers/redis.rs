@@ -325,6 +325,22 @@ async fn a_full_server_refuses_new_entries_and_is_still_consumed() {
 }
 
 #[tokio::test]
+async fn each_message_of_a_batch_has_its_answer() {
+    let stream = TestStream::new().await;
+    let batch = [order("m-1"), order("m-2")];
+    let confirmed = async |url: &str| {
+        let publisher = Redis::new(url).publisher();
+        let answers = publisher.publish_all(&stream.key, &batch).await;
+        Vec::from_iter(answers.iter().map(Result::is_ok))
+    };
+    assert_eq!(confirmed(&stream.url).await, [true; 2]);
+    assert_eq!(stream.left().await, 2);
+    stream.run("SET $key text").await;
+    assert_eq!(confirmed(&stream.url).await, [false; 2]);
+    assert_eq!(confirmed("redis://127.0.0.1:1").await, [false; 2]);
+}
+
+#[tokio::test]
 async fn a_publisher_replaces_a_connection_that_was_closed() {
     let stream = TestStream::new().await;
     let tap = Tap::to(stream.server(), || Deaf).await;
