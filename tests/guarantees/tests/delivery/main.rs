@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
+mod answers;
 mod any_id;
 mod batches;
 mod collisions;

@@ -1,0 +1,219 @@
+//! A client that repeats its request gets the first answer, and nothing of a request that failed is kept.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_guarantees::http::{Client, Response};
+use inbox_guarantees::proxy::{AtCommit, Proxied as _};
+use inbox_guarantees::script::ScriptDatabase as _;
+use inbox_guarantees::{
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database,
+};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::{
+    Answer, Handler, HandlerError, Headers, Inbox, MessageId, State, Tx, inbox_handler,
+};
+use sqlx::{Pool, Postgres, Sqlite};
+use tokio::net::TcpListener;
+use tokio::sync::Barrier;
+
+const ORDER: &str = r#"{"account":"acc-1","amount":100}"#;
+
+/// One instance of an application.
+struct Api {
+    url: String,
+    /// A handler that is told to `wait` meets the test here twice.
+    meeting: Arc<Barrier>,
+    _running: Running,
+}
+
+fn endpoint() -> Webhook {
+    Webhook::idempotent("/payments", |_| Some("ada".to_owned())).keep_header("then")
+}
+
+impl Api {
+    async fn start<H: Handler>(pool: &Pool<H::Db>, handler: H) -> Self {
+        let (endpoint, meeting) = (endpoint(), Arc::new(Barrier::new(2)));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/payments", listener.local_addr().unwrap());
+        tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
+        let inbox = Inbox::builder(pool.clone())
+            .source("api", endpoint)
+            .register(handler)
+            .state(Arc::clone(&meeting))
+            // Neither may apply to a client.
+            .messages_per_transaction(8)
+            .share_at_once()
+            .claim_timeout(Duration::from_secs(120));
+        let inbox = inbox.build().await.unwrap();
+        let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
+        eventually("the source is open", || async {
+            monitor.health().is_ready()
+        })
+        .await;
+        Self {
+            url,
+            meeting,
+            _running,
+        }
+    }
+
+    /// The handler does `then` after it has billed.
+    async fn post(&self, key: &str, then: &str, body: &'static str) -> Response {
+        let headers = [("idempotency-key", key), ("then", then)];
+        Client::default().post(&self.url, &headers, body).await
+    }
+}
+
+/// Never the same twice, and with the bytes that separate its parts in the database.
+fn receipt() -> Answer {
+    let number = fastrand::u64(..).to_string();
+    Answer::new(201)
+        .header("location", format!("urn:payment:{number}"))
+        .body([b"\n\n\0\xff'", number.as_bytes()].concat())
+}
+
+fn whole(response: &Response) -> (u16, Option<&str>, &[u8]) {
+    (response.status, response.header("location"), &response.body)
+}
+
+async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
+    let tables = ["processed_messages", "messages", "attempts", "dead_letters"];
+    let counts = tables.map(|table| format!("(SELECT count(*) FROM inbox_{table})"));
+    Db::number(&sandbox.pool, &format!("SELECT {}", counts.join(" + "))).await
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "payments", max_attempts = 1, timeout = "2m")]
+    pub(super) async fn pay(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        headers: Headers,
+        State(meeting): State<Arc<Barrier>>,
+    ) -> Result<Answer, HandlerError> {
+        bill!(Db, order, id, tx);
+        match headers.get_str("then").unwrap_or_default() {
+            "" => {}
+            "fail" => return Err("no".into()),
+            "panic" => panic!("no"),
+            "reject" => return Err(HandlerError::reject("no")),
+            "later" => return Err(HandlerError::retry_after(Duration::from_secs(600), "not yet")),
+            "bad status" => return Ok(Answer::new(20)),
+            "bad header" => return Ok(receipt().header("note", "a\n\nb")),
+            "wait" => _ = (meeting.wait().await, meeting.wait().await),
+            sql => _ = Db::ask(tx, sql).await,
+        }
+        Ok(receipt())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_instance_repeats_the_first_answer_and_refuses_another_body() {
+        let sandbox = Db::fresh(20).await;
+        let one = Api::start(&sandbox.pool, pay::handler()).await;
+        let keys: Vec<_> = (0..20).map(|number| format!("k-{number}")).collect();
+        let firsts = futures_util::future::join_all(keys.iter().map(|key| one.post(key, "", ORDER))).await;
+
+        let other = Api::start(&sandbox.pool, pay::handler()).await;
+        assert_eq!(other.post("k-0", "", r#"{"account":"acc-1","amount":7}"#).await.status, 422);
+        for (key, first) in keys.iter().zip(&firsts) {
+            assert!(first.status == 201 && first.body.starts_with(b"\n\n\0\xff'"), "{first:?}");
+            assert_eq!(whole(&other.post(key, "", ORDER).await), whole(first));
+        }
+        assert_eq!((sandbox.balance("acc-1").await, rows(&sandbox).await), (2000, 20));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_request_that_fails_leaves_nothing_and_its_key_stays_free() {
+        let sandbox = Db::fresh(10).await;
+        let api = Api::start(&sandbox.pool, pay::handler()).await;
+        assert_eq!(api.post("k", "", "{}").await.status, 400);
+        let failures = [
+            ("fail", 500), ("panic", 500), ("reject", 400), ("later", 503), ("bad status", 500), ("bad header", 500),
+            ("DELETE FROM inbox_processed_messages", 500),
+        ];
+        for (then, status) in failures {
+            assert_eq!(api.post("k", then, ORDER).await.status, status, "{then}");
+            assert_eq!((sandbox.ledger_total().await, rows(&sandbox).await), (0, 0), "{then}");
+        }
+        assert_eq!(api.post("k", "", ORDER).await.status, 201);
+        assert_eq!(sandbox.balance("acc-1").await, 100);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_copy_of_a_request_in_work_is_a_conflict() {
+        let sandbox = Db::fresh(20).await;
+        let mut instances = vec![Api::start(&sandbox.pool, pay::handler()).await];
+        if inbox_guarantees::workers::<Db>(2) > 1 {
+            instances.push(Api::start(&sandbox.pool, pay::handler()).await);
+        }
+        let busy = &instances[0];
+        let (first, ()) = tokio::join!(busy.post("k", "wait", ORDER), async {
+            busy.meeting.wait().await;
+            for instance in &instances {
+                assert_eq!(instance.post("k", "", ORDER).await.status, 409);
+            }
+            busy.meeting.wait().await;
+        });
+        assert_eq!((first.status, sandbox.balance("acc-1").await), (201, 100));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_is_given_only_if_its_commit_arrived() {
+    let sandbox = Postgres::fresh(10).await;
+    let (proxy, options) = Postgres::proxy_to(&sandbox).await;
+    let pool = Pool::connect_with(options).await.unwrap();
+    let api = Api::start(&pool, postgres::pay::handler()).await;
+    proxy.at_commits(&[AtCommit::CutBefore]);
+    assert_eq!(api.post("k", "", ORDER).await.status, 503);
+    assert_eq!(sandbox.ledger_total().await, 0);
+
+    proxy.at_commits(&[AtCommit::CutAfter]);
+    let first = api.post("k", "", ORDER).await;
+    assert_eq!(whole(&api.post("k", "", ORDER).await), whole(&first));
+    assert_eq!(
+        (first.status, proxy.struck(), sandbox.ledger_total().await),
+        (201, 2, 1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_handler_committed_by_itself_is_never_answered_as_a_success() {
+    let sandbox = Postgres::fresh(10).await;
+    let api = Api::start(&sandbox.pool, postgres::pay::handler()).await;
+    assert_eq!(api.post("k", "COMMIT", ORDER).await.status, 500);
+    assert_eq!(api.post("k", "", ORDER).await.status, 500);
+    assert_eq!(
+        (
+            sandbox.ledger_total().await,
+            sandbox.dead_letters().await.len()
+        ),
+        (1, 1)
+    );
+}
+
+#[inbox_handler(consumer = "audit", mode = "stored", id = "payload:/id")]
+async fn audit(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handlers_that_do_not_fit_their_peers_are_refused_at_the_start() {
+    let sandbox = Sqlite::fresh(10).await;
+    let inbox = Inbox::builder(sandbox.pool.clone())
+        .source("api", endpoint())
+        .source("orders", MemoryBroker::new().queue("orders"))
+        .register(sqlite::pay::handler())
+        .register(audit::handler());
+    let problems = inbox.build().await.unwrap_err().to_string();
+    for problem in [
+        "nobody would get from source `orders`",
+        "is stored, but",
+        "`id` of its own",
+        "several consumers",
+    ] {
+        assert!(problems.contains(problem), "{problem}: {problems}");
+    }
+}
