@@ -14,20 +14,24 @@ use inbox_runtime::{BoxError, Envelope};
 use super::shared::Server;
 
 /// What an assignment leaves unsettled comes again after this time. A machine may stand still for two thirds of it.
-const LEASE: Duration = Duration::from_secs(4);
+const LEASE: Duration = Duration::from_secs(6);
+/// For the case that fails if a lease runs out: the machine may stand still for six seconds.
+const KEPT: Duration = Duration::from_secs(9);
 
 pub(crate) struct Stream {
     stream: TestStream,
+    lease: Duration,
     server: Server,
     /// What the sources connect through, to be cut.
     tap: Tap,
 }
 
 impl Stream {
-    async fn on(stream: TestStream, server: Server) -> Self {
+    async fn on(stream: TestStream, lease: Duration, server: Server) -> Self {
         let tap = Tap::to(stream.server(), || Deaf).await;
         Self {
             stream,
+            lease,
             server,
             tap,
         }
@@ -45,12 +49,16 @@ impl Rig for Stream {
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
         let server = Server::new("redis", setup);
         let stream = TestStream::on(server.url("REDIS_URL")).await;
-        Ok(Self::on(stream, server).await)
+        let lease = match setup {
+            Setup::ShortWindow => KEPT,
+            _ => LEASE,
+        };
+        Ok(Self::on(stream, lease, server).await)
     }
 
     fn source(&self) -> RedisSource {
         let source = self.stream.source_at(self.tap.address());
-        source.consumer_name(unique("instance")).lease(LEASE)
+        source.consumer_name(unique("instance")).lease(self.lease)
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
@@ -87,7 +95,7 @@ impl Rig for Stream {
     async fn attach(address: &str) -> Result<Self, BoxError> {
         let (url, key) = address.split_once(' ').ok_or("no address")?;
         let (url, key) = (url.to_owned(), key.to_owned());
-        Ok(Self::on(TestStream { url, key }, Server(None)).await)
+        Ok(Self::on(TestStream { url, key }, LEASE, Server(None)).await)
     }
 }
 

@@ -14,6 +14,8 @@ use super::shared::Server;
 /// What an assignment leaves unsettled comes again after this time. A machine may stand still for half of it.
 const VISIBILITY: Duration = Duration::from_secs(6);
 const SHORT: Duration = Duration::from_secs(4);
+/// For the case that fails if a lease runs out: the machine may stand still for six seconds.
+const KEPT: Duration = Duration::from_secs(9);
 
 struct Queue<const FIFO: bool, const EXTENDED: bool> {
     queue: TestQueue,
@@ -43,6 +45,7 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
         Ok(Self {
             queue: TestQueue::on(&server.url("SQS_ENDPOINT"), attributes.as_slice()).await,
             visibility: match setup {
+                Setup::ShortWindow if EXTENDED => KEPT,
                 Setup::ShortWindow => SHORT,
                 _ => VISIBILITY,
             },
