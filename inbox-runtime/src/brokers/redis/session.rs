@@ -13,6 +13,9 @@ use super::group::Group;
 use crate::brokers::common::lock;
 use crate::brokers::leases::{Leases, renewals};
 
+/// A longer lease is renewed as often as this one, every ten seconds: servers and proxies close idle connections.
+const LONGEST_PACE: Duration = Duration::from_mins(1);
+
 /// What both halves of an assignment share. Any command that fails ends it.
 pub(super) struct Session {
     pub(super) group: Group,
@@ -26,7 +29,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn start(group: Group, conn: MultiplexedConnection, prefetch: usize) -> Arc<Self> {
-        let mut ticks = renewals(group.lease);
+        let mut ticks = renewals(group.lease.min(LONGEST_PACE));
         let session = Arc::new(Self {
             group,
             conn,
