@@ -128,6 +128,9 @@ impl Poller {
                 () = session.stopped.cancelled() => {}
             }
         }
+        if let Some(error) = lock(&session.loss).take() {
+            let _ = self.sender.send(Err(error));
+        }
         // SQS serves a poll even after its client has hung up, and would hide those messages from everybody.
         while polls.next().await.is_some() {}
     }
@@ -141,8 +144,12 @@ impl Poller {
             .await;
         match received {
             Ok(messages) if session.stopped.is_cancelled() => {
-                let at_once = |mut message| (receipt(&mut message), Duration::ZERO);
-                let unwanted: Vec<_> = messages.into_iter().map(at_once).collect();
+                lock(&session.leases).on_expired(asked);
+                // Open polls would pass them on to each other, and each receive counts towards `maxReceiveCount`.
+                let is_last = !lock(&session.leases).is_waiting();
+                let delay = if is_last { Duration::ZERO } else { self.wait };
+                let back = |mut message| (receipt(&mut message), delay);
+                let unwanted: Vec<_> = messages.into_iter().map(back).collect();
                 session.hide(&unwanted).await;
             }
             Ok(messages) => {
@@ -153,11 +160,11 @@ impl Poller {
                     .for_each(|message| self.deliver(message));
                 return missing == 0;
             }
-            // What is in flight must still be settled.
-            Err(_) if session.stopped.is_cancelled() => {}
             Err(error) => {
-                session.ended.cancel();
-                let _ = self.sender.send(Err(error));
+                if session.lose(error) {
+                    // By then the other polls are over.
+                    session.abandon(self.wait).await;
+                }
             }
         }
         false

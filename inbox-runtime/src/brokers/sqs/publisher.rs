@@ -33,9 +33,10 @@ const MOST_REQUESTS: usize = 8;
 ///
 /// An [`SqsSource`](crate::brokers::SqsSource) undoes all of that.
 ///
-/// In a FIFO queue the key is the message group; without one, a message is a group of its own. The id is the deduplication
-/// id, so SQS confirms and drops copies for five minutes. Either is hashed if SQS would refuse it. Messages are sent in
-/// their order, but one that fails does not stop the next.
+/// In a FIFO queue the key is the message group; without one, a message is a group of its own. The id alone is the
+/// deduplication id, so for five minutes SQS confirms and drops whatever has the same id, **even with another type or
+/// payload**. Key and id are hashed if SQS would refuse them. Messages are sent in their order, but one that fails does not
+/// stop the next.
 #[derive(Debug, Clone)]
 pub struct SqsPublisher {
     sqs: Sqs,

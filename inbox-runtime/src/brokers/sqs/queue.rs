@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use aws_sdk_sqs::Config;
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
-use aws_sdk_sqs::error::SdkError;
+use aws_sdk_sqs::error::{ProvideErrorMetadata as _, SdkError};
 use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesError;
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as System, QueueAttributeName};
 use inbox_core::SourceError;
 use serde_json::Value;
 
-use super::broker::{Sqs, describe};
+use super::broker::{Sqs, describe, is_denial, is_fifo};
 
 /// From its receive on, a message cannot be hidden for longer, however often that is extended.
 pub(super) const LONGEST_VISIBILITY: Duration = Duration::from_hours(12);
@@ -47,9 +47,8 @@ impl Queue {
         let url = format!("{account}/{name}");
         match self.settings_at(&url).await {
             Ok(settings) => Ok(Some(settings.retention)),
-            Err(SdkError::ServiceError(error)) if error.raw().status().is_client_error() => {
-                Ok(None)
-            }
+            Err(error) if is_denial(error.code()) => Ok(None),
+            Err(SdkError::ServiceError(error)) if error.err().is_queue_does_not_exist() => Ok(None),
             Err(error) => Err(unreadable(&url, &error)),
         }
     }
@@ -88,9 +87,12 @@ impl Queue {
             .operation_attempt_timeout(wait.saturating_add(ANSWER_LIMIT))
             .disable_operation_timeout()
             .disable_read_timeout();
+        // With it, the client's retry gets the messages of an answer that was lost, and their groups do not stand still.
+        let attempt = is_fifo(&self.url).then(|| fastrand::u128(..).to_string());
         let request = self.sqs.client.receive_message().queue_url(&self.url);
         let request = request
             .set_max_number_of_messages(most.try_into().ok())
+            .set_receive_request_attempt_id(attempt)
             .wait_time_seconds(seconds(wait))
             // Stated, so that a change of the queue cannot shorten the lease unnoticed.
             .visibility_timeout(seconds(visibility))

@@ -7,7 +7,7 @@ use aws_sdk_sqs::types::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::broker::{Failure, answer, describe};
+use super::broker::{Failure, answer};
 use super::queue::{ANSWER_LIMIT, LONGEST_VISIBILITY, Queue, seconds};
 
 /// Between the tries of an entry.
@@ -25,23 +25,23 @@ pub(super) struct Receipt {
 }
 
 impl Queue {
-    pub(super) async fn delete(&self, receipts: Vec<Receipt>) -> Result<Answers, String> {
+    pub(super) async fn delete(&self, receipts: Vec<Receipt>) -> Result<Answers, Failure> {
         let ids = 0..receipts.len();
         let mut request = self.sqs.client.delete_message_batch().queue_url(&self.url);
         for (id, receipt) in receipts.into_iter().enumerate() {
             let entry = DeleteMessageBatchRequestEntry::builder()
                 .id(id.to_string())
                 .receipt_handle(receipt.handle);
-            request = request.entries(entry.build().map_err(|error| error.to_string())?);
+            request = request.entries(entry.build()?);
         }
-        let output = request.send().await.map_err(|error| describe(&error))?;
+        let output = request.send().await?;
         let done = output.successful.iter().map(|entry| entry.id());
         let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
         Ok(answers.collect())
     }
 
     /// Makes each message visible after its time, counted from now.
-    pub(super) async fn hide(&self, changes: Vec<(Receipt, Duration)>) -> Result<Answers, String> {
+    pub(super) async fn hide(&self, changes: Vec<(Receipt, Duration)>) -> Result<Answers, Failure> {
         let ids = 0..changes.len();
         let request = self.sqs.client.change_message_visibility_batch();
         let mut request = request.queue_url(&self.url);
@@ -50,9 +50,9 @@ impl Queue {
                 .id(id.to_string())
                 .visibility_timeout(visibility(time, receipt.at.elapsed()))
                 .receipt_handle(receipt.handle);
-            request = request.entries(entry.build().map_err(|error| error.to_string())?);
+            request = request.entries(entry.build()?);
         }
-        let output = request.send().await.map_err(|error| describe(&error))?;
+        let output = request.send().await?;
         let done = output.successful.iter().map(|entry| entry.id());
         let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
         Ok(answers.collect())
@@ -67,7 +67,7 @@ fn visibility(wanted: Duration, age: Duration) -> i32 {
 
 /// Sends one batch, and again those of its entries that failed through no fault of their own. The client never does
 /// that, because to it the request has succeeded.
-pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<Answers, String>>>(
+pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<Answers, Failure>>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
 ) -> Answers {
@@ -78,8 +78,8 @@ pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<Answers, St
         let batch = open.iter().map(|&place| entries[place].clone()).collect();
         let latest = timeout(ANSWER_LIMIT, send(batch))
             .await
-            .unwrap_or_else(|_| Err(format!("there was no answer within {ANSWER_LIMIT:?}")))
-            .unwrap_or_else(|why| vec![Err(Failure::temporary(why)); open.len()]);
+            .unwrap_or_else(|_| Err(Failure::unanswered(ANSWER_LIMIT)))
+            .unwrap_or_else(|failure| vec![Err(failure); open.len()]);
         for (&place, answer) in open.iter().zip(latest) {
             answers[place] = answer;
         }

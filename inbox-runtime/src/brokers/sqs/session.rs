@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use inbox_core::{SettleError, SettleToken, Verdict};
+use inbox_core::{SettleError, SettleToken, SourceError, Verdict};
 use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::broker::{BATCH, is_fifo};
-use super::queue::Queue;
+use super::broker::{BATCH, Failure, is_fifo};
+use super::queue::{ANSWER_LIMIT, Queue};
 use super::receipts::{Answers, Receipt, with_retries};
 use crate::brokers::common::lock;
 use crate::brokers::leases::{Leases, renewals};
@@ -24,6 +25,8 @@ pub(super) struct Session {
     pub(super) room_made: Notify,
     /// The assignment was lost or dropped.
     pub(super) ended: CancellationToken,
+    /// Why it was lost, until the runtime is told.
+    pub(super) loss: Mutex<Option<SourceError>>,
     /// It receives no more; follows from `ended`.
     pub(super) stopped: CancellationToken,
     /// Held while extensions are on their way.
@@ -44,12 +47,31 @@ impl Session {
             room_made: Notify::new(),
             stopped: ended.child_token(),
             ended,
+            loss: Mutex::default(),
             extending: tokio::sync::Mutex::default(),
             deleting: Semaphore::new(MOST_DELETES as usize),
             deletes,
         });
         tokio::spawn(Arc::clone(&session).gather_deletes(acked));
         session
+    }
+
+    /// Ends the assignment and returns `true`, unless it is stopped: then what is in flight must still be settled.
+    pub(super) fn lose(&self, error: SourceError) -> bool {
+        let is_running = !self.stopped.is_cancelled();
+        if is_running {
+            lock(&self.loss).get_or_insert(error);
+            self.ended.cancel();
+        }
+        is_running
+    }
+
+    /// Tries to spare what a lost assignment leaves unsettled the rest of its visibility timeout.
+    pub(super) async fn abandon(&self, delay: Duration) {
+        drop(self.extending.lock().await);
+        let soon = |receipt: &Receipt| (receipt.clone(), delay.min(self.visibility));
+        let unsettled: Vec<_> = lock(&self.leases).handles().map(soon).collect();
+        self.hide(&unsettled).await;
     }
 
     /// How long a request waits to become a full one, since each is billed. A FIFO group stands still meanwhile.
@@ -137,7 +159,7 @@ impl Session {
                     batch.push(receipt);
                 }
             };
-            let _ = tokio::time::timeout(self.linger(), filling).await;
+            let _ = timeout(self.linger(), filling).await;
             tokio::spawn(Arc::clone(&self).delete(batch));
         }
     }
@@ -147,7 +169,15 @@ impl Session {
             let latest = receipts.into_iter().map(|receipt| self.latest(receipt));
             self.queue.delete(latest.collect())
         };
-        self.report("deleted", with_retries(&batch, send).await);
+        let answers = with_retries(&batch, send).await;
+        let mut failures = answers.iter().filter_map(|answer| answer.as_ref().err());
+        if let Some(denial) = failures.find(|failure| failure.is_denial()) {
+            self.lose(SourceError::new(format!(
+                "deleting from `{}` is refused ({denial}): allow `sqs:DeleteMessage`",
+                self.queue.url
+            )));
+        }
+        self.report("deleted", answers);
         self.deleting.add_permits(batch.len());
     }
 
@@ -162,6 +192,8 @@ impl Session {
     /// Keeps what is unsettled invisible, until the assignment ends.
     pub(super) async fn extend(self: Arc<Self>) {
         let mut ticks = renewals(self.visibility);
+        // A round that hangs must leave time for the next, and hand-backs wait for it.
+        let limit = ANSWER_LIMIT.min(self.visibility / 3);
         while self.ended.run_until_cancelled(ticks.tick()).await.is_some() {
             let _extending = self.extending.lock().await;
             let mut due = Vec::new();
@@ -169,15 +201,17 @@ impl Session {
                 due.push((receipt.clone(), self.visibility));
                 true
             });
-            self.report("kept invisible", self.hide(&due).await);
+            let late = |_| vec![Err(Failure::unanswered(limit)); due.len()];
+            let answers = timeout(limit, self.hide(&due)).await.unwrap_or_else(late);
+            self.report("kept invisible", answers);
         }
     }
 
-    /// A receipt that is refused is no cause for alarm: its message was deleted or received again meanwhile.
+    /// A stale receipt is no cause for alarm.
     fn report(&self, what: &str, answers: Answers) {
         let queue = &self.queue.url;
         let failures = answers.into_iter().filter_map(Result::err);
-        let (stale, failed): (Vec<_>, Vec<_>) = failures.partition(|failure| failure.is_final);
+        let (stale, failed): (Vec<_>, Vec<_>) = failures.partition(Failure::is_stale);
         if let Some(error) = stale.first() {
             tracing::debug!(queue, messages = stale.len(), %error, "receipts have expired");
         }

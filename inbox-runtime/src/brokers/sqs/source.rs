@@ -21,16 +21,22 @@ const LONGEST_WAIT: Duration = Duration::from_secs(20);
 /// Longer delays are parked: in SQS a message ages towards its deletion, and holds up its group.
 const LONGEST_DELAY: Duration = Duration::from_mins(1);
 
+/// After so many receives the runtime hands a failed message back no more, whatever its `max_attempts`.
+const MOST_RECEIVES: u32 = 5;
+
 /// A standard or FIFO queue of SQS as a source of messages; made by [`Sqs::queue`].
 ///
 /// It needs `sqs:ReceiveMessage`, `sqs:DeleteMessage`, `sqs:ChangeMessageVisibility` and `sqs:GetQueueAttributes`.
 ///
 /// # What becomes of a message
 ///
-/// It stays invisible while it is in flight, for up to the 12 hours that SQS allows. After a handler's failure it is
-/// hidden for its delay if that is at most a minute, and parked otherwise. Once finished it is deleted together with up
-/// to nine others, and only a shutdown waits for that. A delete that fails is tried three times and logged. One that
-/// succeeds proves nothing, since SQS also confirms stale receipts. Whatever comes again is a duplicate.
+/// It stays invisible while it is in flight, for up to the 12 hours that SQS allows. After a handler's failure it waits
+/// in SQS only if the delay is at most a minute, it was received fewer than five times, no other consumer shares it and
+/// the queue keeps messages for an hour or more. Otherwise it waits in memory or is parked.
+///
+/// Once finished it is deleted together with up to nine others, and only a shutdown waits for that. A delete that fails
+/// is tried three times and logged; if the permission is missing, the source is reported as down and opened again. One
+/// that succeeds proves nothing, since SQS also confirms stale receipts. Whatever comes again is a duplicate.
 ///
 /// A request brings ten messages at most, so a prefetch of several tens is faster and cheaper.
 ///
@@ -42,7 +48,8 @@ const LONGEST_DELAY: Duration = Duration::from_mins(1);
 ///
 /// A notification of SNS is unwrapped, so payload and id are the same with and without raw delivery. The wrapper leaves
 /// the headers `sns-message-id`, `sns-topic-arn` and `sns-subject`. Its signature is not checked: the queue's policy
-/// decides who may send.
+/// decides who may send. If the producer sends no id, leave raw delivery off and use `.id_header("sns-message-id")`: that
+/// finds SNS's own copies, though not a producer's retry.
 ///
 /// # FIFO queues
 ///
@@ -56,7 +63,8 @@ const LONGEST_DELAY: Duration = Duration::from_mins(1);
 ///
 /// - The inbox's retention outlasts the queue's plus that of its dead-letter queue, from which messages can be moved back.
 ///   Without `sqs:GetQueueAttributes` on the latter, the longest is assumed: 14 days.
-/// - `maxReceiveCount` exceeds the handlers' `max_attempts` (without it: 5). Leave room: crashes and shutdowns count too.
+/// - `maxReceiveCount` exceeds 5, or the handlers' `max_attempts` if that is less. Leave room: crashes and shutdowns
+///   count too.
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
@@ -108,8 +116,9 @@ impl SqsSource {
     /// How long a poll waits for messages: 1 to 20 seconds, by default 20.
     ///
     /// A poll is given up 5 seconds after that, whatever time-outs the client has. When the client's retries are used up
-    /// too, the source is opened again. SQS may still give messages to such a poll, or to the last one of a process that
-    /// has ended; they come again after the visibility timeout.
+    /// too, the source is opened again, and what was in flight is made visible after this time, if SQS can be reached.
+    /// SQS may still give messages to such a poll, or to the last ones of a process that has ended; they come again after
+    /// the visibility timeout.
     #[must_use]
     pub const fn wait_time(mut self, wait: Duration) -> Self {
         self.wait = wait;
@@ -223,13 +232,13 @@ impl Source for SqsSource {
                     .to_owned(),
             );
         }
-        let attempts = u64::from(needs.most_attempts);
+        let attempts = u64::from(needs.most_attempts.min(MOST_RECEIVES));
         if let Some(count) = settings
             .max_receive_count
             .filter(|count| *count <= attempts)
         {
             problems.push(format!(
-                "the queue's `maxReceiveCount` is {count}, so SQS could move a message away before its {attempts} attempts \
+                "the queue's `maxReceiveCount` is {count}, so SQS could move a message away before its first {attempts} attempts \
                  are over: raise it above {attempts}, or lower the handlers' `max_attempts`"
             ));
         }

@@ -54,15 +54,38 @@ fn sizes(meddler: &Meddler, action: &str) -> Vec<usize> {
     sizes
 }
 
-/// Answers the first entry of a batch as failed, and lets the server do the others.
-async fn fail_first_entry(mut call: Call, code: &str) -> Value {
-    let entries = call.body["Entries"].as_array_mut().unwrap();
-    let first = entries.remove(0);
-    let mut answer = if entries.is_empty() {
-        json!({})
-    } else {
-        call.forward().await
+/// Answers as an endless queue would. A slow emulator causes retries, so tests that count requests do without it.
+fn pretend(call: &Call) -> Value {
+    let asked = call.body["MaxNumberOfMessages"].as_u64().unwrap_or(0);
+    let message = |n| {
+        let id = format!("{}-{n}", call.earlier);
+        json!({ "MessageId": id, "ReceiptHandle": id, "Body": "{}" })
     };
+    match &*call.action {
+        RECEIVE => json!({ "Messages": (0..asked).map(message).collect::<Vec<_>>() }),
+        DELETE | HIDE => json!({ "Successful": call.body["Entries"] }),
+        _ => json!({ "Attributes": { NEVER.0: NEVER.1 } }),
+    }
+}
+
+/// A source of a queue that only the meddler knows, with polls of 20 seconds.
+fn pretended(meddler: &Meddler, name: &str) -> SqsSource {
+    Sqs::new(Client::from_conf(meddler.config().build())).queue(format!("http://sqs/0/{name}"))
+}
+
+/// For how long the first request to hide a message does so.
+async fn first_hidden_for(meddler: &Meddler) -> Value {
+    eventually("a change of visibility", || async {
+        !meddler.batches(HIDE).is_empty()
+    })
+    .await;
+    meddler.batches(HIDE)[0][0]["VisibilityTimeout"].clone()
+}
+
+/// Answers the first entry of a batch as failed, and the others as done.
+fn fail_first_entry(mut call: Call, code: &str) -> Value {
+    let first = call.body["Entries"].as_array_mut().unwrap().remove(0);
+    let mut answer = pretend(&call);
     answer["Failed"] =
         json!([{ "Id": first["Id"], "Code": code, "SenderFault": code != "InternalError" }]);
     answer
@@ -94,8 +117,8 @@ async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
 
 #[tokio::test]
 async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
-    let (queue, meddler) = (queue_with(23, NEVER).await, onlooker().await);
-    let (mut opened, mut acks) = take(queue.source_with(meddler.config()), 23, Verdict::Ack).await;
+    let meddler = Meddler::start(async |call: Call| pretend(&call)).await;
+    let (mut opened, mut acks) = take(pretended(&meddler, "orders"), 23, Verdict::Ack).await;
     let last = acks.split_off(22);
     for ack in acks {
         assert!(opened.settle.settle(vec![ack]).await[0].is_ok());
@@ -103,24 +126,22 @@ async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
     opened.deliveries.stop().await;
     opened.settle.settle(last).await;
     assert_eq!(sizes(&meddler, DELETE), [1, 2, 10, 10]);
-    assert_eq!(queue.left().await, 0);
 }
 
 #[tokio::test]
 async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
-    let queue = queue_with(12, NEVER).await;
     let meddler =
         Meddler::start(
             async |call: Call| match call.body["Entries"].as_array().map(Vec::len) {
-                Some(2) => fail_first_entry(call, "ReceiptHandleIsInvalid").await,
-                _ => call.forward().await,
+                Some(2) => fail_first_entry(call, "ReceiptHandleIsInvalid"),
+                _ => pretend(&call),
             },
         )
         .await;
     let later = Verdict::HandBack {
         delay: Some(PATIENCE),
     };
-    let (opened, verdicts) = take(queue.source_with(meddler.config()), 12, later).await;
+    let (opened, verdicts) = take(pretended(&meddler, "orders"), 12, later).await;
     let answers = opened.settle.settle(verdicts).await;
     let failed: Vec<_> = (0..12).filter(|&n| answers[n].is_err()).collect();
     assert_eq!(failed, [10]);
@@ -130,13 +151,12 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
 /// C24.
 #[tokio::test]
 async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
-    let queue = queue_with(10, NEVER).await;
     let meddler = Meddler::start(async |call: Call| match &*call.action {
-        DELETE => fail_first_entry(call, "InternalError").await,
-        _ => call.forward().await,
+        DELETE => fail_first_entry(call, "InternalError"),
+        _ => pretend(&call),
     })
     .await;
-    let (mut opened, acks) = take(queue.source_with(meddler.config()), 10, Verdict::Ack).await;
+    let (mut opened, acks) = take(pretended(&meddler, "orders"), 10, Verdict::Ack).await;
     opened.deliveries.stop().await;
     timeout(PATIENCE, opened.settle.settle(acks)).await.unwrap();
     assert_eq!(sizes(&meddler, DELETE), [1, 1, 10]);
@@ -145,7 +165,90 @@ async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
         batches[2][0]["ReceiptHandle"],
         batches[0][0]["ReceiptHandle"]
     );
-    assert_eq!(queue.left().await, 1);
+}
+
+#[tokio::test]
+async fn the_open_polls_of_a_stopped_source_do_not_pass_messages_to_each_other() {
+    let answers = Arc::new(Semaphore::new(1));
+    let allowed = Arc::clone(&answers);
+    let meddler = Meddler::start(move |call: Call| {
+        let allowed = Arc::clone(&allowed);
+        async move {
+            if call.action == RECEIVE {
+                allowed.acquire().await.unwrap().forget();
+            }
+            pretend(&call)
+        }
+    })
+    .await;
+    let source = pretended(&meddler, "orders");
+    let opened = source.open(200.try_into().unwrap()).await.unwrap();
+    eventually("many open polls", || async {
+        meddler.batches(RECEIVE).len() > 16
+    })
+    .await;
+    drop(opened);
+    answers.add_permits(1);
+    assert_eq!(first_hidden_for(&meddler).await, 20);
+}
+
+#[tokio::test]
+async fn what_is_in_flight_when_a_poll_fails_is_hidden_only_for_the_wait() {
+    let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
+        (RECEIVE, 1..) => json!({ "__type": "OverLimit" }),
+        _ => pretend(&call),
+    })
+    .await;
+    let source = pretended(&meddler, "orders");
+    let opened = source.open(20.try_into().unwrap()).await.unwrap();
+    assert_eq!(first_hidden_for(&meddler).await, 20);
+    assert!(opened.settle.is_gone());
+}
+
+#[tokio::test]
+async fn a_delete_without_permission_ends_the_assignment() {
+    let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
+        (DELETE, _) => json!({ "__type": "AccessDeniedException" }),
+        (RECEIVE, 1..) => std::future::pending().await,
+        _ => pretend(&call),
+    })
+    .await;
+    let (mut opened, acks) = take(pretended(&meddler, "orders"), 1, Verdict::Ack).await;
+    opened.settle.settle(acks).await;
+    let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
+    let told = next.unwrap_err().to_string();
+    assert!(told.contains("allow `sqs:DeleteMessage`"), "{told}");
+}
+
+#[tokio::test]
+async fn an_extension_without_an_answer_does_not_hold_up_the_next() {
+    let meddler = Meddler::start(async |call: Call| match &*call.action {
+        HIDE => std::future::pending().await,
+        _ => pretend(&call),
+    })
+    .await;
+    let source = pretended(&meddler, "orders").visibility_timeout(Duration::from_secs(1));
+    let _held = take(source, 1, Verdict::Ack).await;
+    eventually("more extensions than retries alone would make", || async {
+        meddler.batches(HIDE).len() > 14
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
+    let meddler = Meddler::start(async |call: Call| match &*call.action {
+        RECEIVE => {
+            json!({ "Messages": [{ "ReceiptHandle": call.body["ReceiveRequestAttemptId"] }] })
+        }
+        _ => pretend(&call),
+    })
+    .await;
+    let back = Verdict::HandBack { delay: None };
+    let (opened, verdicts) = take(pretended(&meddler, "orders.fifo"), 2, back).await;
+    opened.settle.settle(verdicts).await;
+    let echoed = &meddler.batches(HIDE)[0];
+    assert_ne!(echoed[0]["ReceiptHandle"], echoed[1]["ReceiptHandle"]);
 }
 
 /// C24. The emulator refuses stale receipts, and a batch whose ids are not distinct.
@@ -164,8 +267,8 @@ async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
 async fn what_was_not_deleted_is_a_duplicate_whatever_the_answer_was() {
     let queue = queue_with(1, ("VisibilityTimeout", "2")).await;
     let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
-        (DELETE, 0) => json!({ "Successful": call.body["Entries"] }),
-        (DELETE, 1) => fail_first_entry(call, "ReceiptHandleIsInvalid").await,
+        (DELETE, 0) => pretend(&call),
+        (DELETE, 1) => fail_first_entry(call, "ReceiptHandleIsInvalid"),
         _ => call.forward().await,
     })
     .await;
@@ -189,25 +292,29 @@ async fn slowly(
     Ok(())
 }
 
-/// C25, with the timeout that the queue has.
+/// C25. That nobody else gets the message meanwhile is a case of the conformance suite.
 #[tokio::test]
-async fn a_message_stays_invisible_while_its_handler_runs() {
+async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
     let (queue, meddler) = (
         queue_with(1, ("VisibilityTimeout", "6")).await,
         onlooker().await,
     );
     let (sandbox, scene) = (Sqlite::fresh(3).await, Scene::new());
     let inbox = Inbox::builder(sandbox.pool.clone()).register(slowly::handler());
-    let (inbox, record) = recorded(inbox, &scene, queue.source_with(meddler.config()));
+    let (inbox, _) = recorded(inbox, &scene, queue.source_with(meddler.config()));
     let running = Running::start(inbox.build().await.unwrap());
-    eventually("polls for longer than the timeout", || async {
-        meddler.batches(RECEIVE).len() > 8
+    eventually("two extensions", || async {
+        let changes = meddler.batches(HIDE).concat();
+        changes
+            .iter()
+            .filter(|change| change["VisibilityTimeout"] == 6)
+            .count()
+            >= 2
     })
     .await;
     scene.pass(1);
     queue.until_empty().await;
     running.stop().await;
-    assert_eq!(record.deliveries("m-0"), 1);
     sandbox.assert_stored_once("m-0").await;
 }
 
@@ -258,7 +365,7 @@ async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
 
 #[tokio::test]
 async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
-    let queue = queue_with(1, NEVER).await;
+    let queue = queue_with(1, SOON).await;
     let (received, stopped) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let signals = (Arc::clone(&received), Arc::clone(&stopped));
     let meddler = Meddler::start(move |call: Call| {
@@ -275,11 +382,13 @@ async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
     .await;
     let source = queue
         .source_with(meddler.config())
+        .visibility_timeout(Duration::from_hours(1))
         .wait_time(Duration::from_secs(20));
     let mut opened = source.open(NonZeroUsize::MIN).await.unwrap();
     drop(timeout(PATIENCE, received.acquire()).await.unwrap());
     opened.deliveries.stop().await;
     stopped.add_permits(1);
+    assert_eq!(first_hidden_for(&meddler).await, 0);
     bill_all(&queue, queue.source())
         .await
         .assert_stored_once("m-0")
@@ -296,7 +405,7 @@ async fn a_message_that_sns_delivers_raw_and_wrapped_is_billed_once() {
             .await;
         assert_eq!(response.status, 200, "{}", response.text());
     };
-    let queue = queue_with(0, NEVER).await;
+    let queue = queue_with(0, SOON).await;
     for is_raw in [false, true] {
         let name = unique("orders");
         let topic = format!("TopicArn=arn:aws:sns:us-east-1:000000000000:{name}");
@@ -376,20 +485,25 @@ async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue()
         ("RedrivePolicy", &redrive),
     ])
     .await;
-    let denying = Meddler::start(async |call: Call| match call.earlier {
-        0 => call.forward().await,
-        _ => json!({ "__type": "AccessDeniedException" }),
-    })
-    .await;
+    let refusing = |code: &'static str| {
+        Meddler::start(move |call: Call| async move {
+            match call.earlier {
+                0 => call.forward().await,
+                _ => json!({ "__type": code }),
+            }
+        })
+    };
+    // More attempts than `maxReceiveCount`: the later ones cost no receive.
+    let needs = Needs::new(NonZeroUsize::MIN, PATIENCE, 20);
+    let throttled = queue.source_with(refusing("RequestThrottled").await.config());
+    assert!(throttled.learn(&needs).await.is_err());
+    let denying = refusing("AccessDeniedException").await;
     for (source, window, has_delays) in [
         (dead.source(), 7200, true),
         (queue.source(), 60 + 7200, false),
         (queue.source_with(denying.config()), 60 + 14 * 86_400, false),
     ] {
-        let learned = source
-            .learn(&Needs::new(NonZeroUsize::MIN, PATIENCE, 5))
-            .await
-            .unwrap();
+        let learned = source.learn(&needs).await.unwrap();
         assert_eq!(learned.problems, [""; 0]);
         let can = learned.capabilities;
         assert_eq!(can.redelivery_window, Some(Duration::from_secs(window)));
