@@ -60,9 +60,10 @@ const sender = {
 
 async function post(headers, body, expected) {
   for (let tries = 1; ; tries++) {
-    const response = await fetch(url, { method: "POST", headers: { "Content-Type": "application/json", ...headers }, body });
+    const response = await fetch(url, { method: "POST", headers: { "Content-Type": "application/json", ...headers }, body })
+      .catch((error) => new Response(String(error.cause), { status: 503 })); // The server closes idle connections.
     const text = await response.text();
-    if (response.status !== 503 || tries === 10) {
+    if (![408, 503].includes(response.status) || tries === 10) {
       return assert.equal(response.status, expected, `${response.status} ${text} for ${JSON.stringify(headers)}`);
     }
     await new Promise((resume) => setTimeout(resume, 1000 * response.headers.get("Retry-After")));

@@ -10,7 +10,7 @@ use crate::message::Answer;
 /// | no handler, undecodable, rejected | dead letter | dead letter | refused |
 /// | the handler fails | counted, tried again | counted, handed back; parked once the delays are long | refused |
 /// | the handler asks for a later try | tried again then | parked | handed back |
-/// | an outage | waits | handed back | handed back |
+/// | an outage | waits | waits | waits while the client does |
 /// | nothing but refusals comes out | pauses | goes on | goes on |
 /// | a copy is in work | waits | waits, or is handed back | refused |
 /// | another payload under a known id | duplicate | duplicate | refused |

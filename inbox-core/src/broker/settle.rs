@@ -49,7 +49,7 @@ pub trait Settle: Send + Sync {
     }
 
     /// Whether this delivery is known to be void, although its assignment lives on: a partition of it went to another
-    /// member of the group, or its sender waits no longer.
+    /// member of the group, or its [client](crate::Peer::Client) waits no longer.
     ///
     /// Asked before the delivery is started. On `true` the runtime neither starts nor settles it.
     fn is_void(&self, token: &SettleToken) -> bool {

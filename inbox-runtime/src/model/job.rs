@@ -223,7 +223,11 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Whether the delivery can no longer be settled, so that the broker sends another.
     pub(crate) fn is_void(&self) -> bool {
-        self.receipt.settle.is_void(&self.receipt.token)
+        match self.peer() {
+            // One that has hung up may never send another, so its message is still worth keeping.
+            Peer::Sender => self.receipt.settle.is_gone(),
+            _ => self.receipt.settle.is_void(&self.receipt.token),
+        }
     }
 
     /// Whether the broker can take the delivery back for this delay at no cost.

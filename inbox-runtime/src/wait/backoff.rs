@@ -6,6 +6,9 @@ use std::time::Duration;
 pub(crate) const PAUSED: Duration = Duration::from_millis(250);
 pub(crate) const PAUSED_IN_THE_DATABASE: Duration = Duration::from_secs(5);
 
+/// A fault that a message meets so often is more than a connection's memory of an old schema.
+pub(crate) const LASTING: u32 = 4;
+
 /// The delay before the n-th try to reach a server.
 pub(crate) fn reconnect(tries: u32) -> Duration {
     between(Duration::from_millis(100), Duration::from_secs(5), tries)

@@ -8,6 +8,10 @@ use crate::process::worker::{Barred, Failure, FailureKind, send_back};
 
 /// Its handler has failed, or rejected it.
 pub(super) fn failed<Db: InboxDatabase>(job: &mut Job<Db>, failure: &Failure) -> Retry {
+    // The client's mistake, for which no operator is to be called.
+    if matches!(failure.kind, FailureKind::Rejected) {
+        return send_back(job, Reply::Rejected);
+    }
     job.counters().count(Event::Failure);
     tracing::warn!(
         source = job.route.source,
@@ -16,7 +20,6 @@ pub(super) fn failed<Db: InboxDatabase>(job: &mut Job<Db>, failure: &Failure) ->
     );
     match failure.kind {
         FailureKind::Handler(Some(delay)) => Retry::Failed(delay.min(HandlerError::LONGEST_DELAY)),
-        FailureKind::Rejected => send_back(job, Reply::Rejected),
         _ => send_back(job, Reply::Failed),
     }
 }

@@ -8,16 +8,13 @@ use super::park::wait;
 use super::{attempt, client, dead_letter, doubt, pause, witness};
 use crate::model::{Job, Outcome, Registered, Retry};
 use crate::process::worker::{Failure, FailureKind, Group, Member, Worker};
-use crate::wait::backoff;
+use crate::wait::backoff::{self, LASTING};
 
 /// How long a message waits when an argument of its handler cannot be provided.
 const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
 
 /// Short enough for the health to keep showing the fault.
 const LONGEST_UNCOUNTED_DELAY: Duration = Duration::from_secs(50);
-
-/// A fault that a message meets so often is more than a connection's memory of an old schema.
-const LASTING: u32 = 4;
 
 /// Handlers ran, and their transaction was rolled back.
 pub(super) async fn failed<Db: InboxDatabase>(

@@ -29,6 +29,12 @@ pub(crate) async fn claim<Db: InboxDatabase>(
     if group.has_no_claim() {
         return Ok(session);
     }
+    // The claim may have waited out an outage. A client that has left by then may have paid another way.
+    let first = &group.members[0].job;
+    if first.peer() == Peer::Client && first.is_void() {
+        worker.roll_back(session).await;
+        return Err(Retry::Requeue.into());
+    }
     tracing::trace!("claimed");
     group.reach(worker.cx, Step::AfterClaim);
     if group.is_single() {

@@ -4,11 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::InboxDatabase;
+use inbox_core::{InboxDatabase, Peer};
 
 use crate::model::{Job, Retry, Status};
 use crate::process::worker::{Jobs, Worker, hand_back};
-use crate::wait::backoff::{PAUSED, PAUSED_IN_THE_DATABASE};
+use crate::wait::backoff::{LASTING, PAUSED, PAUSED_IN_THE_DATABASE};
+
+/// The longest delay for which a peer is kept waiting.
+const LONGEST_ON_THE_LINE: Duration = Duration::from_secs(2);
 
 enum Next {
     /// The delivery is acked when all its jobs have come here.
@@ -56,7 +59,12 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         return Next::HandBack(Some(PAUSED_IN_THE_DATABASE));
     }
     let delay = until.saturating_duration_since(Instant::now());
-    if job.broker_can_delay(delay, why) && !job.has_unwritten_state() {
+    // A request that is sent again knows nothing of earlier tries, so it would never find that a fault lasts.
+    let is_probing = job.peer() != Peer::Broker
+        && matches!(why, Retry::Infrastructure(_))
+        && job.uncounted_tries < LASTING
+        && delay <= LONGEST_ON_THE_LINE;
+    if job.broker_can_delay(delay, why) && !job.has_unwritten_state() && !is_probing {
         return Next::HandBack(Some(delay));
     }
     match job.time_left() {

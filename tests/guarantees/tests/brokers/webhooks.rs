@@ -97,7 +97,9 @@ impl Site {
     }
 
     async fn on(pool: PgPool) -> Self {
-        let eu = Webhook::new("/eu", GitHub::new(SECRET)).body_timeout(Duration::MAX);
+        let eu = Webhook::new("/eu", GitHub::new(SECRET))
+            .body_timeout(Duration::MAX)
+            .deadline(Duration::from_mins(5));
         let us = Webhook::new("/us", GitHub::new(SECRET)).deadline(Duration::from_secs(1));
         let router = eu.router().merge(us.router());
         let clerk = Arc::<Clerk>::default();
@@ -300,6 +302,11 @@ async fn during_an_outage_senders_are_told_to_come_again() {
         );
     }
     proxy.accept();
+    eventually(
+        "what was stored late is billed without a repeat",
+        || async { sandbox.ledger_rows("us/9").await == 1 },
+    )
+    .await;
     join_all(messages().map(|(id, event)| site.post_until_taken(id, event, ORDER))).await;
     site.ends_having_billed(&sandbox, &ids).await;
 }

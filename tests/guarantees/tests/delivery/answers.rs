@@ -12,7 +12,7 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::{
-    Answer, Handler, HandlerError, Headers, Inbox, MessageId, State, Tx, inbox_handler,
+    Answer, Handler, HandlerError, Headers, Inbox, MessageId, Monitor, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -25,16 +25,23 @@ struct Api {
     url: String,
     /// A handler that is told to `wait` meets the test here twice.
     meeting: Arc<Barrier>,
+    monitor: Monitor,
     _running: Running,
 }
 
 fn endpoint() -> Webhook {
-    Webhook::idempotent("/payments", |_| Some("ada".to_owned())).keep_header("then")
+    Webhook::idempotent("/payments", |_| Some("ada".to_owned()))
+        .keep_header("then")
+        .deadline(Duration::from_mins(5))
 }
 
 impl Api {
     async fn start<H: Handler>(pool: &Pool<H::Db>, handler: H) -> Self {
-        let (endpoint, meeting) = (endpoint(), Arc::new(Barrier::new(2)));
+        Self::at(endpoint(), pool, handler).await
+    }
+
+    async fn at<H: Handler>(endpoint: Webhook, pool: &Pool<H::Db>, handler: H) -> Self {
+        let meeting = Arc::new(Barrier::new(2));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/payments", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
@@ -55,12 +62,25 @@ impl Api {
         Self {
             url,
             meeting,
+            monitor,
             _running,
         }
     }
 
-    /// The handler does `then` after it has billed.
+    /// Asks again after a conflict, as a client would: a session that was closed may hold its claim a little longer.
     async fn post(&self, key: &str, then: &str, body: &'static str) -> Response {
+        for _ in 0..300 {
+            let response = self.post_once(key, then, body).await;
+            if response.status != 409 {
+                return response;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("{key} stays in work");
+    }
+
+    /// The handler does `then` after it has billed.
+    async fn post_once(&self, key: &str, then: &str, body: &'static str) -> Response {
         let headers = [("idempotency-key", key), ("then", then)];
         Client::default().post(&self.url, &headers, body).await
     }
@@ -152,7 +172,7 @@ on_each_database! {
         let (first, ()) = tokio::join!(busy.post("k", "wait", ORDER), async {
             busy.meeting.wait().await;
             for instance in &instances {
-                assert_eq!(instance.post("k", "", ORDER).await.status, 409);
+                assert_eq!(instance.post_once("k", "", ORDER).await.status, 409);
             }
             busy.meeting.wait().await;
         });
@@ -192,6 +212,49 @@ async fn what_a_handler_committed_by_itself_is_never_answered_as_a_success() {
         ),
         (1, 1)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_was_given_up_in_an_outage_does_not_run_after_it() {
+    let sandbox = Postgres::fresh(10).await;
+    let (proxy, options) = Postgres::proxy_to(&sandbox).await;
+    let (endpoint, pool) = (
+        endpoint().deadline(Duration::from_secs(2)),
+        Pool::connect_lazy_with(options),
+    );
+    let api = Api::at(endpoint, &pool, postgres::pay::handler()).await;
+    proxy.refuse();
+    assert_eq!(api.post("k", "", ORDER).await.status, 503);
+    proxy.accept();
+    eventually("its key is free", || async {
+        api.post("k", "reject", ORDER).await.status == 400
+    })
+    .await;
+    assert_eq!(sandbox.ledger_total().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_table_shows_in_the_health() {
+    let sandbox = Postgres::fresh(10).await;
+    let api = Api::start(&sandbox.pool, postgres::pay::handler()).await;
+    Postgres::run(&sandbox.pool, "DROP TABLE ledger").await;
+    assert_eq!(api.post("k", "", ORDER).await.status, 503);
+    assert!(api.monitor.health().fault.is_some());
+    assert_eq!(rows(&sandbox).await, 0);
+}
+
+#[inbox_handler(consumer = "payments")]
+async fn silent(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handler_without_an_answer_answers_no_content() {
+    let sandbox = Sqlite::fresh(10).await;
+    let api = Api::start(&sandbox.pool, silent::handler()).await;
+    for _ in 0..2 {
+        assert_eq!(api.post("k", "", ORDER).await.status, 204);
+    }
 }
 
 #[inbox_handler(consumer = "audit", mode = "stored", id = "payload:/id")]
