@@ -120,6 +120,12 @@ impl Settings {
                 "the path {:?} cannot be routed; write it like \"/hooks/stripe\" or \"/accounts/{{id}}/payments\"",
                 self.path
             ));
+        } else if self.peer() == Peer::Sender && self.path.contains('{') {
+            problems.push(format!(
+                "all that the path {:?} matches would share their ids, and lose messages as duplicates; make an \
+                 endpoint for each",
+                self.path
+            ));
         }
         for name in self.named_headers() {
             if HeaderName::try_from(name).is_err() {

@@ -37,8 +37,7 @@ pub struct Webhook {
 impl Webhook {
     /// An endpoint for requests that are signed by `scheme`. `build()` reports what is wrong with either.
     ///
-    /// `path` begins with `/`, and a segment `{name}` matches any; all that it matches share their ids. It is logged, so
-    /// it is no place for a secret.
+    /// `path` begins with `/`. It is logged, so it is no place for a secret.
     #[must_use]
     pub fn new(path: impl Into<String>, scheme: impl Scheme) -> Self {
         Self::with(path.into(), Access::Sender(Arc::new(scheme)))
