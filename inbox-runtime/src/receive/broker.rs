@@ -47,9 +47,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 error = &error as &dyn std::error::Error,
                 "{what}"
             );
-            if tries > 0 {
-                cx.pause(backoff::reconnect(tries)).await;
-            }
+            // Also after deliveries: a source whose acks are refused delivers and is lost, again and again.
+            cx.pause(backoff::reconnect(tries)).await;
         }
     }
 
