@@ -59,7 +59,7 @@ impl Webhook {
     ///
     /// A key counts for one caller, method, path and query, so nobody gets another's answer. The message type is the
     /// method, and handlers find the rest in the headers [`CALLER`](crate::brokers::webhooks::CALLER) and
-    /// [`PATH`](crate::brokers::webhooks::PATH).
+    /// [`PATH`](crate::brokers::webhooks::PATH). A segment `{name}` of `path` matches any.
     #[must_use]
     pub fn idempotent(
         path: impl Into<String>,

@@ -170,7 +170,7 @@ async fn a_signed_id_cannot_be_shadowed_by_an_unsigned_one() {
 fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
     let at = |path: &str| Webhook::unverified(path);
     for good in ["/", "/a/", "/v1.0/a:b/{id}/{x_y}", &"/{a}".repeat(25)] {
-        assert_eq!(at(good).problems(), [""; 0]);
+        assert_eq!(Webhook::idempotent(good, |_| None).problems(), [""; 0]);
         let _ = at(good).router::<()>();
     }
     let paths = [
@@ -187,6 +187,7 @@ fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
         &"/{a}".repeat(26),
     ];
     let others = [
+        (at("/{tenant}"), "share their ids"),
         (Webhook::new("/", Stripe::new("")), "1 is empty"),
         (
             Webhook::new("/", StandardWebhooks::new("whsec_")),
