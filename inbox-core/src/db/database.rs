@@ -12,6 +12,7 @@ use super::retention::Retention;
 use super::stored::lease::Leasing;
 use super::stored::notify::Notifying;
 use super::stored::order::Advancing;
+use super::stored::receipt::Storing;
 use crate::tables::Tables;
 
 /// A database that can hold an inbox.
@@ -24,7 +25,7 @@ use crate::tables::Tables;
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)"
 )]
 pub trait InboxDatabase:
-    Committing + Leasing + Advancing + Notifying + DeadLetterStore + Retention
+    Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Retention
 {
     /// How many workers may write at once, where the database itself is the limit.
     const MAX_CONCURRENCY: Option<usize>;

@@ -8,7 +8,9 @@ use crate::db::stored::StoredRows;
 use crate::db::stored::lease::Leasing;
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, first_in_line};
+use crate::db::stored::receipt::Storing;
 
+impl Storing for MySql {}
 impl Leasing for MySql {}
 impl Notifying for MySql {}
 

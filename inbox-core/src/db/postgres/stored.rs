@@ -2,19 +2,21 @@
 
 use sha2::{Digest as _, Sha256};
 use sqlx::postgres::{PgListener, PgPoolOptions};
-use sqlx::{PgConnection, PgPool, Postgres};
+use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
 use super::dialect::{Setting, Statements};
 use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
+use crate::db::claim::storable;
 use crate::db::dialect::Hex;
-use crate::db::driver::{Answers, run};
+use crate::db::driver::{Answers, Query, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, first_in_line};
-use crate::db::stored::{LeaseTerms, LeasedMessage, StoredRows};
+use crate::db::stored::receipt::{RECEIVED_COLUMNS, Storing};
+use crate::db::stored::{Aggregate, LeaseTerms, LeasedMessage, Received, StoredRows};
 
 /// They stay until another kind of transaction begins, so that the next lease is one statement.
 const LEASE_SETTINGS: &[Setting] = &[
@@ -31,6 +33,46 @@ const LEASE_SETTINGS: &[Setting] = &[
     ("lock_timeout", "500"),
     ("bytea_output", "hex"),
 ];
+
+/// With arrays, because the server takes longer to plan a list than to run it.
+impl Storing for Postgres {
+    fn by_ids<'a>(
+        consumer: &'a str,
+        ids: &[&'a str],
+        text: impl FnOnce(&str) -> String,
+    ) -> Query<'a, Self> {
+        let ids = texts(ids.iter().copied().map(Some));
+        let by_ids =
+            format!("consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])");
+        Query::new(text(&by_ids)).id(consumer)
+    }
+
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
+        fn column<'a, T>(new: &[Received<'a>], value: impl Fn(&Received<'a>) -> T) -> Vec<T> {
+            new.iter().map(value).collect()
+        }
+        const DUE: &str = "timestamptz 'epoch' + due * interval '1 microsecond'";
+        let insert = format!(
+            "INSERT INTO {} ({RECEIVED_COLUMNS}) \
+             SELECT id, consumer, source, headers, payload, type, key, \
+                 CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, now(), now(), {DUE}, GREATEST(now(), {DUE}) \
+             FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due)",
+            rows.table
+        );
+        let insert = sqlx::query(AssertSqlSafe(insert))
+            .bind(column(new, |one| one.message.key.message_id))
+            .bind(column(new, |one| one.message.key.consumer))
+            .bind(column(new, |one| one.message.source))
+            .bind(column(new, |one| one.message.envelope.to_document()))
+            .bind(column(new, |one| &one.message.envelope.payload[..]))
+            .bind(column(new, |one| {
+                one.message.envelope.type_name().map(storable)
+            }))
+            .bind(column(new, |one| one.aggregate.map(Aggregate::as_str)))
+            .bind(column(new, Received::due));
+        Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
+    }
+}
 
 impl Leasing for Postgres {
     async fn lease(

@@ -12,7 +12,7 @@ pub(super) mod notify;
 pub(super) mod order;
 mod park;
 mod poll;
-mod receipt;
+pub(super) mod receipt;
 mod replay;
 mod rows;
 mod selection;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use super::order::Aggregate;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::{KEY_COLUMNS, is_blocking, storable};
+use crate::db::claim::{is_blocking, storable};
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::Query;
 use crate::db::time::microseconds;
@@ -14,6 +14,9 @@ use crate::message::PayloadHash;
 
 /// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
 const LATEST: u128 = 253_370_764_800_000_000;
+
+pub(in crate::db) const RECEIVED_COLUMNS: &str = "message_id, consumer_name, source, headers, payload, message_type, \
+    ordering_key, status, stored_at, received_at, not_before, next_attempt_at";
 
 /// A message to store.
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +29,13 @@ pub struct Received<'a> {
     pub not_before: Option<SystemTime>,
 }
 
+impl Received<'_> {
+    /// When it is due, in microseconds since 1970.
+    pub(in crate::db) fn due(&self) -> Option<i64> {
+        microseconds(self.not_before?).min(LATEST).try_into().ok()
+    }
+}
+
 /// The message that has the id of a received one already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Known {
@@ -35,7 +45,58 @@ pub struct Known {
     pub has_other_payload: bool,
 }
 
-impl<Db: Dialect> StoredRows<'_, Db> {
+/// How a database takes many messages at once.
+pub trait Storing: Dialect {
+    /// The statement that `text` makes around the condition for these ids of a consumer.
+    fn by_ids<'a>(
+        consumer: &'a str,
+        ids: &[&'a str],
+        text: impl FnOnce(&str) -> String,
+    ) -> Query<'a, Self> {
+        let bound = list(0..ids.len(), |n| format!("${}", n + 2));
+        let query = Query::new(text(&format!(
+            "consumer_name = $1 AND message_id IN ({bound})"
+        )));
+        ids.iter().copied().fold(query.id(consumer), Query::id)
+    }
+
+    /// Inserts messages in their order, and returns how many.
+    fn insert(
+        rows: &mut StoredRows<'_, Self>,
+        new: &[Received<'_>],
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
+        async move {
+            let mut insert = Query::<Self>::new(format!(
+                "INSERT INTO {} ({RECEIVED_COLUMNS}) VALUES {}",
+                rows.table,
+                list(new.iter().enumerate(), values::<Self>),
+            ));
+            let envelopes = new.iter().map(|received| received.message.envelope);
+            let texts: Vec<_> = envelopes
+                .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
+                .collect();
+            for (
+                Received {
+                    message, aggregate, ..
+                },
+                (headers, kind),
+            ) in new.iter().zip(&texts)
+            {
+                insert = insert
+                    .id(message.key.message_id)
+                    .id(message.key.consumer)
+                    .text(message.source)
+                    .text(headers.as_str())
+                    .bytes(&message.envelope.payload)
+                    .text(kind.as_deref())
+                    .id(aggregate.map(Aggregate::as_str));
+            }
+            insert.uncached().execute(rows.conn).await
+        }
+    }
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Stores messages of one consumer, with different ids, in their order. Answers `None` for each that is new.
     ///
     /// One with an aggregate waits for [`advance`](Self::advance). A copy that is stored at the same moment makes
@@ -47,7 +108,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .zip(&known)
             .filter(|(_, known)| known.is_none());
         let new: Vec<_> = new.map(|(received, _)| *received).collect();
-        if !new.is_empty() && self.insert(&new).await? != new.len() as u64 {
+        if !new.is_empty() && Db::insert(self, &new).await? != new.len() as u64 {
             return Err(sqlx::Error::Protocol(
                 "a message was not stored (a trigger on the table?)".to_owned(),
             ));
@@ -56,25 +117,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
-        let ids = list(0..batch.len(), |n| format!("${}", n + 2));
-        let by_keys = format!("consumer_name = $1 AND message_id IN ({ids})");
-        // Planned each time, because the tables grow from nothing.
-        let mut select = Query::<Db>::new(format!(
-            "SELECT message_id, status, payload FROM {messages} WHERE {by_keys} \
-             UNION ALL SELECT message_id, 'dead', payload FROM {dead_letters} WHERE {by_keys} AND {is_blocking} \
-             UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_keys}",
-            messages = self.table,
-            dead_letters = Db::table_names(self.statements).dead_letters,
-is_blocking = is_blocking(),
-            processed = Db::table_names(self.statements).processed,
-        ))
-        .uncached()
-        .id(batch.first().map(|first| first.message.key.consumer));
-        for received in batch {
-            select = select.id(received.message.key.message_id);
-        }
+        let consumer = batch.first().map_or("", |first| first.message.key.consumer);
+        let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
+        let tables = Db::table_names(self.statements);
+        let select = Db::by_ids(consumer, &ids, |by_ids| {
+            format!(
+                "SELECT message_id, status, payload FROM {messages} WHERE {by_ids} \
+                 UNION ALL SELECT message_id, 'dead', payload FROM {dead_letters} WHERE {by_ids} AND {is_blocking} \
+                 UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_ids}",
+                messages = self.table,
+                dead_letters = tables.dead_letters,
+                is_blocking = is_blocking(),
+                processed = tables.processed,
+            )
+        });
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
-        for row in select.all(self.conn).await? {
+        // Planned each time, because the tables grow from nothing.
+        for row in select.uncached().all(self.conn).await? {
             match row.optional_text(1)? {
                 None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
                 Some(status) => rows
@@ -98,36 +157,6 @@ is_blocking = is_blocking(),
         };
         Ok(batch.iter().map(known).collect())
     }
-
-    async fn insert(&mut self, new: &[Received<'_>]) -> sqlx::Result<u64> {
-        let mut insert = Query::<Db>::new(format!(
-            "INSERT INTO {} ({KEY_COLUMNS}, source, headers, payload, message_type, ordering_key, \
-                 status, stored_at, received_at, not_before, next_attempt_at) VALUES {}",
-            self.table,
-            list(new.iter().enumerate(), values::<Db>),
-        ));
-        let envelopes = new.iter().map(|received| received.message.envelope);
-        let texts: Vec<_> = envelopes
-            .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
-            .collect();
-        for (
-            Received {
-                message, aggregate, ..
-            },
-            (headers, kind),
-        ) in new.iter().zip(&texts)
-        {
-            insert = insert
-                .id(message.key.message_id)
-                .id(message.key.consumer)
-                .text(message.source)
-                .text(headers.as_str())
-                .bytes(&message.envelope.payload)
-                .text(kind.as_deref())
-                .id(aggregate.map(Aggregate::as_str));
-        }
-        insert.uncached().execute(self.conn).await
-    }
 }
 
 /// The values of the n-th row.
@@ -136,10 +165,9 @@ fn values<Db: Dialect>((n, received): (usize, &Received<'_>)) -> String {
     let bound = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
     let status = received.aggregate.map_or("pending", |_| "waiting");
     let now = Db::CURRENT_TIME;
-    let times = match received.not_before {
+    let times = match received.due() {
         None => format!("NULL, {now}"),
         Some(moment) => {
-            let moment = microseconds(moment).min(LATEST);
             let at = Db::now_plus(&format!("({moment} - ({}))", Db::epoch_microseconds(now)));
             format!("{at}, {}({now}, {at})", Db::GREATEST)
         }
