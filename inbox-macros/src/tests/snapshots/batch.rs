@@ -20,7 +20,10 @@ impl post {
                         .linger(::core::time::Duration::from_millis(5u64)),
                 )
                 .own_transaction(false),
-            &[<State<Rates> as ::inbox_core::__private::FromBatch>::requirements],
+            &[
+                <State<Rates> as ::inbox_core::__private::FromBatch>::requirements,
+                <Outcome as ::inbox_core::__private::HandlerOutcome>::requirements,
+            ],
             |__incoming, __tx| ::inbox_core::__private::run(
                 ::inbox_core::__private::begin_batch_1(
                     __incoming,
