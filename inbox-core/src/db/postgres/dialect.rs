@@ -56,8 +56,7 @@ impl Dialect for Postgres {
     }
 
     fn epoch_microseconds(time: &str) -> String {
-        // Not `extract`, whose decimal arithmetic every lease would pay for. A double has each microsecond until 2100.
-        format!("(date_part('epoch', {time}) * 1000000)::bigint")
+        format!("(extract(epoch FROM {time}) * 1000000)::bigint")
     }
 }
 
