@@ -62,6 +62,15 @@ impl<R: Rig> Fixture<R> {
         self.ensure_billed_once(ids.iter().copied()).await
     }
 
+    /// Ends a case that counts its acks. Under load a lease can run out, and then there are more deliveries than messages.
+    pub(super) async fn end_load(&self, ids: &[String]) -> Checked {
+        let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
+        match self.queue.capabilities().lease {
+            Some(_) => self.finish(&ids).await,
+            None => self.ensure_billed_once(ids).await,
+        }
+    }
+
     /// The broker has nothing left, and exactly these messages were billed, once each.
     pub(super) async fn ensure_billed_once(
         &self,

@@ -238,7 +238,7 @@ pub(super) async fn two_inboxes<R: Rig>() -> Checked {
     app.queue.eventually("all acks", all).await?;
     app.stop(one).await?;
     app.stop(other).await?;
-    app.ensure_billed_once(ids).await
+    app.end_load(&ids).await
 }
 
 pub(super) async fn ten_thousand<R: Rig>() -> Checked {
@@ -269,5 +269,5 @@ pub(super) async fn ten_thousand<R: Rig>() -> Checked {
         acks = record.acks().len();
     }
     app.stop(running).await?;
-    app.ensure_billed_once(ids).await
+    app.end_load(&ids).await
 }
