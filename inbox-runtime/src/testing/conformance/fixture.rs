@@ -4,6 +4,7 @@ use inbox_core::{BoxError, Peer, Verdict};
 
 use super::ensure::Checked;
 use super::handlers::{Probe, Running, inbox, orders};
+use super::impaired::HidesWindow;
 use super::ledger::Ledger;
 use super::queue::{QUIET, Queue};
 use super::rig::{Ability, Rig, Setup};
@@ -47,7 +48,10 @@ impl<R: Rig> Fixture<R> {
     pub(super) async fn finish(&self, ids: &[&str]) -> Checked {
         let mut patience = Patience::new(self.queue.patience());
         loop {
-            let (running, record) = self.run().await?;
+            let (source, record) = self.recorded();
+            // A short window would refuse the start.
+            let inbox = inbox(&self.ledger.pool, HidesWindow(source), &self.probe);
+            let running = Running::start(inbox).await?;
             self.until_billed(ids.len()).await?;
             // A billed message may still be redelivered.
             tokio::time::sleep(QUIET).await;
