@@ -234,10 +234,11 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
     // The broker has worked them off once it answers this.
     scene.assignment.deliveries.stop().await;
     let frames = scene.frames.take();
-    let many = frames
-        .iter()
-        .filter(|frame| matches!(frame, SettleFrame::AckUpTo(_)));
-    assert!(many.count() > 1, "nothing was acked together");
+    // Only the call for the first three is sure to find nothing unsettled before it.
+    assert!(
+        frames.contains(&SettleFrame::AckUpTo(3)),
+        "nothing was acked together"
+    );
     let in_flight = (1..=MESSAGES).filter(|n| stays_in_flight(*n));
     scene.comes_again(in_flight).await;
 }
