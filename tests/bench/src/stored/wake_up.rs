@@ -10,9 +10,10 @@ use rustix::time::{ClockId, clock_gettime};
 use sqlx::{ConnectOptions as _, PgPool, Postgres};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, oneshot};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, block_in_place};
 
 use crate::database::{Database, Path};
 use crate::latencies::{Latencies, Table};
@@ -25,7 +26,7 @@ use crate::{Result, progress};
 pub(crate) const ABOUT: &str = "\
 One message at a time, 5 ms apart, in turn to three inboxes with idle workers, until the first line of the handler. \
 Stored: the commit of the receipt was answered. The other process has no source and uses `listen_notify()`; it gets \
-the messages because the only worker of the process that stores them is occupied.";
+the messages because the process that stores them is kept from leasing.";
 
 /// With a database's URL in this variable, the program is the other process.
 pub(crate) const WORK_FOR: &str = "INBOX_BENCH_WORK_FOR";
@@ -76,21 +77,6 @@ async fn elsewhere(
     at_once(order, tx, id, starts).await
 }
 
-/// Keeps its worker until the round is over.
-#[inbox_handler(consumer = "elsewhere", mode = "stored", timeout = "2m")]
-async fn occupy(
-    order: OrderPlaced,
-    tx: &mut Tx<Postgres>,
-    id: MessageId,
-    starts: State<Starts>,
-    over: State<Arc<Notify>>,
-) -> Result<()> {
-    starts.0.send(now())?;
-    over.0.notified().await;
-    book!(order, id.as_str(), tx);
-    Ok(())
-}
-
 pub(crate) async fn table(
     database: &mut Database,
     options: &Options,
@@ -119,22 +105,27 @@ pub(crate) async fn table(
 async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[Latencies; 4]> {
     database.empty().await?;
     let work = Work::of(3 * (messages + WARM_UP) + 1)?;
-    let over = Arc::new(Notify::new());
     let builder = async || database.pool(path, CONNECTIONS).await.map(Inbox::builder);
-    let mut inline = Timed::start(builder().await?.register(at_once::handler())).await?;
-    let mut same = Timed::start(builder().await?.register(here::handler())).await?;
-    let occupied = builder()
-        .await?
-        .register(occupy::handler())
-        .state(Arc::clone(&over))
-        .concurrency(1)
-        .listen_notify();
-    let mut other = Timed::start(occupied).await?;
-    other
-        .send(work.take().ok_or("there is no message")?)
-        .await?;
-    let mut process;
-    (process, other.starts) = other_process(database.place(path).to_url_lossy().as_str())?;
+    let mut inline = Timed::start(builder().await?.register(at_once::handler()), || ()).await?;
+    let mut same = Timed::start(builder().await?.register(here::handler()), || ()).await?;
+    // Not held in a handler: behind an open transaction each lease walks past the index entries of all before it.
+    let (held, over) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let hold = {
+        let (held, over) = (Arc::clone(&held), Arc::clone(&over));
+        move || {
+            held.notify_one();
+            block_in_place(|| Handle::current().block_on(over.notified()));
+        }
+    };
+    let storing = builder().await?.register(elsewhere::handler());
+    let mut other =
+        Timed::start(storing.listen_notify().lease(Duration::from_mins(5)), hold).await?;
+    let first = work.take().ok_or("there is no message")?;
+    other.line.send(first.clone()).await?;
+    other.stores.recv().await;
+    held.notified().await;
+    let (mut process, starts) = other_process(database.place(path).to_url_lossy().as_str())?;
+    let mut own_starts = std::mem::replace(&mut other.starts, starts);
 
     let mut times = Vec::new();
     while let [first, second, third] = work.take_together(3) {
@@ -151,6 +142,7 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
     // Waiting closes its input.
     process.wait().await?;
     over.notify_one();
+    own_starts.recv().await;
     for inbox in [inline, same, other] {
         drop(inbox.stop);
         inbox.running.await?;
@@ -178,17 +170,20 @@ struct Waited {
 }
 
 impl Timed {
-    async fn start(builder: InboxBuilder<Postgres>) -> Result<Self> {
+    async fn start(
+        builder: InboxBuilder<Postgres>,
+        after_lease: impl Fn() + Send + Sync + 'static,
+    ) -> Result<Self> {
         let (line, end) = Line::new();
         let (stored, stores) = unbounded_channel();
         let (started, starts) = unbounded_channel();
         let inbox = builder
             .source("orders", OneByOne::of(end))
             .state(started)
-            .on_step(move |step, _| {
-                if step == Step::AfterStore {
-                    let _ = stored.send(now());
-                }
+            .on_step(move |step, _| match step {
+                Step::AfterStore => _ = stored.send(now()),
+                Step::AfterLease => after_lease(),
+                _ => {}
             })
             .build()
             .await?;
