@@ -36,12 +36,12 @@ pub async fn measure(run: &'static Run) -> Result<()> {
         .concurrency(run.concurrency)
         .parallelize(tokio::spawn)
         .build(charge);
-    let mut conn = pool.acquire().await?;
     run.feed(worker.run(), async |jobs| {
         let tasks = jobs
             .iter()
             .map(|job| Ok(TaskBuilder::new(serde_json::to_vec(job)?).build()))
             .collect::<Result<_>>()?;
+        let mut conn = pool.acquire().await?;
         Ok(push_tasks(&mut *conn, QUEUE, tasks).await?)
     })
     .await

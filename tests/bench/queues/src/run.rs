@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::{TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -24,6 +25,8 @@ pub struct Run {
     pub concurrency: usize,
     /// Whether the handler claims the message first, as the loop written by hand does.
     pub claims: bool,
+    /// Whether jobs are added as a consumer gets them, one by one, by as many tasks as there are handlers.
+    pub one_by_one: bool,
     jobs: Vec<Job>,
     #[serde(skip)]
     committed: AtomicUsize,
@@ -49,14 +52,19 @@ impl Run {
     pub async fn feed(
         &self,
         worker: impl Future<Output = impl std::fmt::Debug>,
-        mut add: impl AsyncFnMut(&[Job]) -> Result<()>,
+        add: impl AsyncFn(&[Job]) -> Result<()>,
     ) -> Result<()> {
         let feeding = async {
             tokio::time::sleep(SETTLING).await;
             println!("started");
-            for jobs in self.jobs.chunks(TOGETHER) {
-                add(jobs).await?;
-            }
+            let (together, tasks) = if self.one_by_one {
+                (1, self.concurrency)
+            } else {
+                (TOGETHER, 1)
+            };
+            stream::iter(self.jobs.chunks(together).map(Ok))
+                .try_for_each_concurrent(tasks, |jobs| add(jobs))
+                .await?;
             self.done.notified().await;
             println!("done");
             tokio::time::sleep(LINGERING).await;
@@ -76,10 +84,11 @@ impl Run {
 }
 
 /// An open pool of that version of sqlx, which never makes a queue wait: no ping before a connection is used, and a
-/// second connection for each handler while its first is being returned.
+/// second connection for each handler and each task that adds, while its first is being returned.
 macro_rules! pool {
     ($sqlx:ident, $run:expr, $url:expr) => {{
-        let connections = 2 * u32::try_from($run.concurrency)? + 4;
+        let tasks = u32::try_from($run.concurrency)? * if $run.one_by_one { 2 } else { 1 };
+        let connections = 2 * tasks + 4;
         $sqlx::postgres::PgPoolOptions::new()
             .min_connections(connections)
             .max_connections(connections)

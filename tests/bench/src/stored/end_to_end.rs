@@ -3,7 +3,7 @@
 use inbox_runtime::Inbox;
 
 use super::handlers::{self, MORE_CONNECTIONS, PREFETCH_PER_WORKER};
-use super::queues;
+use super::queues::{self, Usage};
 use crate::database::{Database, Path};
 use crate::messages::{Place, in_time};
 use crate::options::Options;
@@ -19,9 +19,10 @@ From the first message received until the last effect is committed; storing and 
 stores nothing. The framework has its defaults unless a setting is named; with them ordered messages share transactions.
 
 The job queues (apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq 0.6.0; see `tests/bench/queues`) run as many \
-handlers at once and are tuned: one task adds 100 jobs with each statement, without a key against duplicates (sqlxmq: \
-through its SQL function, as its Rust API adds one at a time); they fetch 100 at once; their pools have connections to \
-spare and do not ping before use. apalis and graphile_worker complete jobs in batches, after the handler's commit, and \
+handlers at once and are tuned: they fetch 100 at once, and their pools have connections to spare and do not ping before \
+use. Fed one by one, as a plain consumer does it, as many tasks add one job with each statement. Fed in bulk, one task adds \
+100 (sqlxmq: through its SQL function); gathering them from a broker is left to the user. No job has a key against \
+duplicates. apalis and graphile_worker complete jobs in batches, after the handler's commit, and \
 the last completions are not waited for. So as they are, all three repeat the effect of a message that is delivered \
 twice, and these two also after a crash. With a claim, the handler is the loop by hand, and the promise that of the \
 framework.";
@@ -29,8 +30,7 @@ framework.";
 #[derive(Debug, Clone, Copy)]
 enum Variant {
     ByHand,
-    Queue(&'static str),
-    ClaimingQueue(&'static str),
+    Queue(&'static str, Usage),
     Stored,
     Shared,
     InOrder,
@@ -38,14 +38,17 @@ enum Variant {
 }
 
 #[rustfmt::skip]
-const VARIANTS: [(Variant, &str); 11] = [
+const VARIANTS: [(Variant, &str); 14] = [
     (Variant::ByHand, "by hand, pool"),
-    (Variant::Queue("apalis-postgres"), "apalis-postgres, at least once"),
-    (Variant::Queue("graphile_worker"), "graphile_worker, at least once"),
-    (Variant::Queue("sqlxmq"), "sqlxmq, at least once"),
-    (Variant::ClaimingQueue("apalis-postgres"), "apalis-postgres, with a claim"),
-    (Variant::ClaimingQueue("graphile_worker"), "graphile_worker, with a claim"),
-    (Variant::ClaimingQueue("sqlxmq"), "sqlxmq, with a claim"),
+    (Variant::Queue("apalis-postgres", Usage::OneByOne), "apalis-postgres, fed one by one"),
+    (Variant::Queue("graphile_worker", Usage::OneByOne), "graphile_worker, fed one by one"),
+    (Variant::Queue("sqlxmq", Usage::OneByOne), "sqlxmq, fed one by one"),
+    (Variant::Queue("apalis-postgres", Usage::InBulk), "apalis-postgres, fed in bulk"),
+    (Variant::Queue("graphile_worker", Usage::InBulk), "graphile_worker, fed in bulk"),
+    (Variant::Queue("sqlxmq", Usage::InBulk), "sqlxmq, fed in bulk"),
+    (Variant::Queue("apalis-postgres", Usage::Claiming), "apalis-postgres, fed in bulk, with a claim"),
+    (Variant::Queue("graphile_worker", Usage::Claiming), "graphile_worker, fed in bulk, with a claim"),
+    (Variant::Queue("sqlxmq", Usage::Claiming), "sqlxmq, fed in bulk, with a claim"),
     (Variant::Stored, "framework, stored, one message per transaction"),
     (Variant::Shared, "framework, stored, `messages_per_transaction(8)`"),
     (Variant::InOrder, "framework, stored, ordered by account"),
@@ -59,8 +62,7 @@ impl Variant {
             .concurrency(setting.concurrency);
         let builder = match self {
             Self::ByHand => return by_hand::pooled(setting).await,
-            Self::Queue(name) => return queues::run(setting, name, false).await,
-            Self::ClaimingQueue(name) => return queues::run(setting, name, true).await,
+            Self::Queue(name, usage) => return queues::run(setting, name, usage).await,
             Self::Stored => builder
                 .register(handlers::charge::handler())
                 .messages_per_transaction(1)
@@ -86,7 +88,7 @@ pub(crate) async fn table(database: &mut Database, options: &Options, path: Path
     Table::of(title, options.rounds, &VARIANTS, async |variant| {
         let (messages, claims) = match variant {
             Variant::Batches => (4 * messages, 4 * messages),
-            Variant::Queue(_) => (messages, 0),
+            Variant::Queue(_, Usage::OneByOne | Usage::InBulk) => (messages, 0),
             _ => (messages, messages),
         };
         // The base has the pool that it has in every other table.

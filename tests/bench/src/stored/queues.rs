@@ -12,8 +12,18 @@ use crate::stopwatch::{Pid, Stopwatch, Taken, family_time};
 use crate::variant::Setting;
 use crate::workload::read;
 
-/// With `claims`, the queue's handler claims each message first.
-pub(super) async fn run(setting: &Setting, queue: &str, claims: bool) -> Result<Taken> {
+/// How a queue is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Usage {
+    /// Each message is added by itself.
+    OneByOne,
+    /// Many are added with one statement.
+    InBulk,
+    /// In bulk, and the handler claims each message first.
+    Claiming,
+}
+
+pub(super) async fn run(setting: &Setting, queue: &str, usage: Usage) -> Result<Taken> {
     let program = std::env::var("INBOX_BENCH_QUEUES")
         .map_err(|_| "INBOX_BENCH_QUEUES is not set: run `tests/bench/run`")?;
     let messages = setting.work.messages().iter();
@@ -24,7 +34,8 @@ pub(super) async fn run(setting: &Setting, queue: &str, claims: bool) -> Result<
         "queue": queue,
         "url": setting.place.to_url_lossy().as_str(),
         "concurrency": setting.concurrency,
-        "claims": claims,
+        "claims": usage == Usage::Claiming,
+        "one_by_one": usage == Usage::OneByOne,
         "jobs": jobs,
     });
     let mut process = Command::new(&program)
