@@ -24,6 +24,8 @@ mod error;
 mod executor;
 mod handler;
 mod message;
+mod outgoing;
+mod publish;
 mod session;
 mod tables;
 mod tx;
@@ -36,11 +38,12 @@ pub use broker::{
 pub use db::ClosedUnlessDone;
 pub use db::{
     Aggregate, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect,
-    Done, Ended, Ending, ErrorClass, Existing, Expiring, Finding, FoundClaim, InboxDatabase,
-    Inspection, Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, MigrationError, Poll,
-    PurgeBatch, PurgePosition, Purged, Received, ReplayRecord, ReplayRequest, Requisites,
-    Retention, RowKey, Scan, Selection, Severity, StoppedAggregate, StoredContent, StoredRows,
-    TransactionOptions, Turn, WaitingMessage,
+    Done, Ended, Ending, ErrorClass, Existing, Expiring, Fate, Finding, FoundClaim, Heard,
+    InboxDatabase, Inspection, Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, Look,
+    MigrationError, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Poll, PurgeBatch,
+    PurgePosition, Purged, Received, ReplayRecord, ReplayRequest, Requisites, Retention, Round,
+    RowKey, Scan, Selection, Severity, StoppedAggregate, StoredContent, StoredRows,
+    TransactionOptions, Turn, Unsent, WaitingMessage,
 };
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
@@ -60,6 +63,10 @@ pub use message::{
     MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, UnreadablePayload,
     broker_side_identifier,
 };
+pub use outgoing::CAUSATION_ID;
+#[doc(hidden)]
+pub use publish::application_writes;
+pub use publish::{Publish, Publishing};
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};
 pub use tx::{Savepoint, Tx};

@@ -6,28 +6,50 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use crate::broker::Publisher;
 use crate::db::claim::{self, NextClaimed};
 use crate::db::driver::check_depth;
+use crate::db::outbox::write::OutboxName;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, LeaseTerms, LeasedMessage, PurgeBatch, Purged, StoredRows, TransactionOptions,
-    answer, attempts, commit,
+    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, StoredRows,
+    TransactionOptions, answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
-use crate::message::Answer;
+use crate::message::{Answer, Envelope, MessageId};
+use crate::outgoing::{Cause, Target};
 use crate::tx::{OnDrop, Tx};
 
 /// The statements of one inbox, resolved at start-up and shared by its sessions.
 pub struct Layout<Db: InboxDatabase> {
     statements: Db::Statements,
+    target: Arc<Target>,
 }
 
 impl<Db: InboxDatabase> Layout<Db> {
     /// A layout from what start-up found.
     #[must_use]
-    pub const fn new(statements: Db::Statements) -> Self {
-        Self { statements }
+    pub fn new(statements: Db::Statements) -> Self {
+        let target = Arc::new(Target::new(OutboxName::resolved::<Db>(&statements)));
+        Self { statements, target }
+    }
+
+    /// Says what checks the messages that handlers publish, how large they may be, and whether other processes are told.
+    #[must_use]
+    pub fn publishing(
+        mut self,
+        publisher: Option<Arc<dyn Publisher>>,
+        largest_payload: u64,
+        notifies: bool,
+    ) -> Self {
+        self.target = Arc::new(Target {
+            outbox: self.target.outbox.clone(),
+            publisher,
+            notifies,
+            largest_payload,
+        });
+        self
     }
 
     /// The statements.
@@ -85,7 +107,11 @@ pub struct Session<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, layout: Arc<Layout<Db>>) -> sqlx::Result<Self> {
-        let mut tx = Tx::new(pool.acquire().await?, OnDrop::Close);
+        let mut tx = Tx::new(
+            pool.acquire().await?,
+            OnDrop::Close,
+            Arc::clone(&layout.target),
+        );
         let state = Db::prepare(tx.conn(), &layout.statements, pool).await?;
         Ok(Self {
             tx,
@@ -172,6 +198,17 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self.tx
     }
 
+    /// Names the message in hand, whose ids and trace go with what its handler publishes.
+    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope)>) {
+        self.tx.cause = message.map(|(id, envelope)| Cause::new(id, envelope));
+    }
+
+    /// Whether the open transaction may have written to the outbox.
+    #[must_use]
+    pub const fn has_published(&self) -> bool {
+        self.tx.has_published
+    }
+
     /// Begins the work on the next message of several, so that it can be rolled back alone. Fails if the previous
     /// message left the transaction unusable.
     pub async fn savepoint(&mut self) -> sqlx::Result<()> {
@@ -245,6 +282,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     fn forget_transaction(&mut self) {
         self.tx.forget_error();
+        self.tx.has_published = false;
         self.has_savepoint = false;
     }
 }
@@ -389,6 +427,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// The outbox, in the open transaction.
+    pub fn outbox(&mut self) -> OutboxRows<'_, Db> {
+        OutboxRows::new(self.tx.conn(), &self.layout.statements)
     }
 
     /// Leases the messages that have been due longest, in a transaction of its own.

@@ -22,6 +22,7 @@ pub struct Tables {
     messages: String,
     locks: String,
     replays: String,
+    outbox: String,
     migrations: String,
 }
 
@@ -35,6 +36,7 @@ impl Default for Tables {
             messages: "inbox_messages".to_owned(),
             locks: "inbox_locks".to_owned(),
             replays: "inbox_replays".to_owned(),
+            outbox: "inbox_outbox".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -93,6 +95,13 @@ impl Tables {
         self
     }
 
+    /// Names the table of messages to publish (default `inbox_outbox`). All of them go to one broker.
+    #[must_use]
+    pub fn outbox(mut self, name: impl Into<String>) -> Self {
+        self.outbox = name.into();
+        self
+    }
+
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -142,6 +151,12 @@ impl Tables {
         &self.replays
     }
 
+    /// The name of the outbox.
+    #[must_use]
+    pub fn outbox_name(&self) -> &str {
+        &self.outbox
+    }
+
     /// The name of the ledger of migrations.
     #[must_use]
     pub fn migrations_name(&self) -> &str {
@@ -186,7 +201,7 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 7] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 8] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -194,6 +209,7 @@ impl Tables {
             ("table of stored messages", self.messages.as_str()),
             ("table of locks", self.locks.as_str()),
             ("table of replays", self.replays.as_str()),
+            ("outbox", self.outbox.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

@@ -3,12 +3,15 @@
 use std::fmt;
 use std::future::{Ready, ready};
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use sqlx_core::transaction::TransactionManager;
 
 use crate::db::{ErrorClass, InboxDatabase};
+use crate::outgoing::{Cause, Target};
+use crate::tables::Tables;
 
 /// The transaction that a handler works in: the claim of its message is already in it.
 ///
@@ -22,6 +25,11 @@ pub struct Tx<Db: InboxDatabase> {
     last_error: LastError,
     dirty: DirtyFlag,
     on_drop: OnDrop,
+    pub(crate) target: Arc<Target>,
+    /// The message in hand.
+    pub(crate) cause: Option<Cause>,
+    /// Whether the open transaction may have written to the outbox.
+    pub(crate) has_published: bool,
 }
 
 /// What happens to the connection when the `Tx` goes.
@@ -44,8 +52,9 @@ impl<Db: InboxDatabase> Tx<Db> {
     ///
     /// What the pool or the database answers.
     pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
+        let target = Arc::new(Target::of::<Db>(&Tables::default()));
         // Until BEGIN is answered, the driver knows of nothing to roll back.
-        let mut tx = Self::new(pool.acquire().await?, OnDrop::Close);
+        let mut tx = Self::new(pool.acquire().await?, OnDrop::Close, target);
         Db::TransactionManager::begin(&mut tx.conn, None).await?;
         tx.on_drop = OnDrop::RollBack;
         Ok(tx)
@@ -92,12 +101,15 @@ impl<Db: InboxDatabase> Tx<Db> {
         ready(())
     }
 
-    pub(crate) fn new(conn: PoolConnection<Db>, on_drop: OnDrop) -> Self {
+    pub(crate) fn new(conn: PoolConnection<Db>, on_drop: OnDrop, target: Arc<Target>) -> Self {
         Self {
             conn,
             last_error: LastError::default(),
             dirty: DirtyFlag::default(),
             on_drop,
+            target,
+            cause: None,
+            has_published: false,
         }
     }
 
@@ -123,7 +135,6 @@ impl<Db: InboxDatabase> Tx<Db> {
     }
 
     /// Forgets the last error, and lends the executor what it needs for a statement.
-    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn start_statement(
         &mut self,
     ) -> (&mut Db::Connection, &mut LastError, &mut DirtyFlag) {
@@ -180,7 +191,6 @@ impl<Db: InboxDatabase> fmt::Debug for Tx<Db> {
 pub(crate) struct LastError(Option<(ErrorClass, String)>);
 
 impl LastError {
-    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn note<Db: InboxDatabase>(&mut self, error: &sqlx::Error) {
         self.0 = Some((Db::classify(error), error.to_string()));
     }

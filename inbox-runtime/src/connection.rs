@@ -9,6 +9,9 @@ use sqlx::{Database, Pool};
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
 
+/// After so long without work a connection returns to the pool. Preparing the next one takes longer than a message.
+pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
+
 /// Runs statements within a limit. Past it the error is that of a lost connection, which the caller must close.
 pub(crate) async fn limited<T>(
     limit: Duration,

@@ -1,4 +1,4 @@
-//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, and the purge.
+//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, the relay, the purge.
 
 use std::fmt;
 use std::pin::pin;
@@ -7,13 +7,15 @@ use std::sync::Arc;
 use inbox_core::{Ended, InboxDatabase, Scan, Selection};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::model::{Context, Job, Route};
 use crate::observe::Monitor;
 use crate::operate::stored::{Progress, Rehearsal};
-use crate::operate::{OperatorError, Purge, PurgePolicy};
+use crate::operate::{OperatorError, Purge};
 use crate::process::{hand_back, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
+use crate::relay::Relay;
 
 /// A configured inbox, checked and ready to run.
 pub struct Inbox<Db: InboxDatabase> {
@@ -22,7 +24,8 @@ pub struct Inbox<Db: InboxDatabase> {
     /// With every handler: for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
     pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
-    pub(crate) purge: Option<PurgePolicy>,
+    pub(crate) relay: Option<Relay<Db>>,
+    pub(crate) purge: Option<Purge<Db>>,
 }
 
 /// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
@@ -76,7 +79,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running
-    /// ones get the grace period, what was not started is handed back.
+    /// ones get the grace period, what was not started is handed back. The relay then gets up to 5 s for what is left in
+    /// the outbox.
     ///
     /// The workers are tasks of their own, so dropping this future cuts nothing in half: it means a shutdown
     /// without grace, which they complete in the background.
@@ -109,31 +113,40 @@ impl<Db: InboxDatabase> Inbox<Db> {
     async fn run(self) -> Stopped {
         let cx = &self.cx;
         let _when_it_panics = cx.stop.clone().drop_guard();
-        let routes = self.receivers.iter().map(|receiver| &receiver.route);
-        let mut tasks = vec![
-            tokio::spawn(Leaser::new(Arc::clone(cx), routes, &self.any_source).run()),
-            tokio::spawn(Poller::new(Arc::clone(cx), self.any_source.handlers).run()),
-            tokio::spawn(run_store(Arc::clone(cx), self.arrivals)),
-        ];
+        let (mut tasks, mut workers) = (Vec::new(), Vec::new());
+        // A relay alone must not lease what waits for the handlers of other processes.
+        if !self.any_source.handlers.is_empty() {
+            let routes = self.receivers.iter().map(|receiver| &receiver.route);
+            tasks.extend([
+                tokio::spawn(Leaser::new(Arc::clone(cx), routes, &self.any_source).run()),
+                tokio::spawn(Poller::new(Arc::clone(cx), self.any_source.handlers).run()),
+                tokio::spawn(run_store(Arc::clone(cx), self.arrivals)),
+            ]);
+            let worker = |number| tokio::spawn(run_worker(Arc::clone(cx), number));
+            workers.extend((0..cx.concurrency.get()).map(worker));
+        }
         if cx.settings.listen_notify {
             tasks.push(tokio::spawn(listen(Arc::clone(cx))));
         }
         for receiver in self.receivers {
             tasks.push(tokio::spawn(receiver.run(Arc::clone(cx))));
         }
-        if let Some(policy) = self.purge {
-            let cx = Arc::clone(cx);
-            tasks.push(tokio::spawn(Purge { cx, policy }.run()));
-        }
-        let workers: Vec<_> = (0..cx.concurrency.get())
-            .map(|number| tokio::spawn(run_worker(Arc::clone(cx), number)))
-            .collect();
+        let handlers_ended = CancellationToken::new();
+        tasks.extend(
+            self.relay
+                .map(|relay| tokio::spawn(relay.run(handlers_ended.clone()))),
+        );
+        tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         let mut ending = pin!(async {
             let mut cut_off = 0;
+            if workers.is_empty() {
+                cx.stop.cancelled().await;
+            }
             for worker in workers {
                 cut_off += joined(worker).await;
             }
             cx.stop.cancel();
+            handlers_ended.cancel();
             cx.delayed.emptied().await;
             // A receiver ends when all that it received is settled.
             for task in tasks {
@@ -188,6 +201,7 @@ impl<Db: InboxDatabase> fmt::Debug for Inbox<Db> {
         f.debug_struct("Inbox")
             .field("concurrency", &self.cx.concurrency)
             .field("prefetch", &self.cx.prefetch)
+            .field("relays", &self.relay.is_some())
             .field("purges", &self.purge.is_some())
             .field("sources", &sources)
             .field("handlers", &handlers)

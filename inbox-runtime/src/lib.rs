@@ -75,29 +75,32 @@ mod observe;
 mod operate;
 mod process;
 mod receive;
+mod relay;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod wait;
 
 pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
-pub use model::RetryPolicy;
-pub use observe::{Condition, Counts, Health, Monitor};
-pub use operate::{OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, stored};
+pub use model::{RelayPolicy, RetryPolicy};
+pub use observe::{Condition, Counts, Health, Monitor, RelayStatus};
+pub use operate::{
+    OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, outbox, stored,
+};
 
 #[doc(hidden)]
 pub use inbox_core::__private;
 #[doc(no_inline)]
 pub use inbox_core::{
-    Answer, Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CallError, Capabilities,
-    ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError, FromBatch,
-    FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
-    HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey, InboxDatabase, Incoming,
-    InvalidTime, Isolation, Learned, Message, MessageId, Messages, MigrationError, Mode, Needs,
-    NotBefore, OnDeadLetter, OrderBy, Peer, PublishError, Publisher, Reply, Requirements,
-    Reservation, RetryDelays, SameDatabase, Savepoint, Settle, SettleError, SettleToken,
-    SharedState, SingleMessage, Source, SourceError, State, StateMap, Tables, Tx,
-    UnreadablePayload, Verdict,
+    Answer, Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CAUSATION_ID, CallError,
+    Capabilities, ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError,
+    FromBatch, FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn,
+    HandlerOutcome, HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey,
+    InboxDatabase, Incoming, InvalidTime, Isolation, Learned, Message, MessageId, Messages,
+    MigrationError, Mode, Needs, NotBefore, OnDeadLetter, OrderBy, Peer, Publish, PublishError,
+    Publisher, Publishing, Reply, Requirements, Reservation, RetryDelays, SameDatabase, Savepoint,
+    Settle, SettleError, SettleToken, SharedState, SingleMessage, Source, SourceError, State,
+    StateMap, Tables, Tx, UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

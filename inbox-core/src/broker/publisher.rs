@@ -19,6 +19,16 @@ pub trait Publisher: Send + Sync {
     /// [`PublishError`]: without a positive confirm the message counts as not published.
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError>;
 
+    /// Says without asking the broker whether it can ever take this message. By default it can.
+    ///
+    /// # Errors
+    ///
+    /// [`PublishError::Invalid`], as [`publish`](Self::publish) would answer.
+    fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let _ = (destination, envelope);
+        Ok(())
+    }
+
     /// Publishes `envelopes` to `destination` and answers each, in their order, as [`publish`](Self::publish) would.
     ///
     /// Each succeeds or fails by itself, and they may arrive in any order. So where order matters, a call has one message
@@ -47,11 +57,21 @@ pub enum PublishError {
         /// Where it should have gone.
         destination: String,
     },
-    /// The broker refused it.
-    #[error("the broker refused the message for `{destination}`")]
+    /// The broker refused it, and may take it later: a queue is full, a permission is missing.
+    #[error("the broker refused the message for `{destination}`: {reason}")]
     Refused {
         /// Where it should have gone.
         destination: String,
+        /// What the broker said.
+        reason: String,
+    },
+    /// The broker will never take it: it is too large, or has a header that the protocol cannot carry.
+    #[error("the message for `{destination}` cannot be published: {reason}")]
+    Invalid {
+        /// Where it should have gone.
+        destination: String,
+        /// What is wrong with it.
+        reason: String,
     },
     /// The broker could not be asked, or did not answer.
     #[error("the message for `{destination}` was not published")]
@@ -77,7 +97,7 @@ mod tests {
         async fn publish(&self, to: &str, envelope: &Envelope) -> Result<(), PublishError> {
             if envelope.payload.is_empty() {
                 let destination = to.to_owned();
-                return Err(PublishError::Refused { destination });
+                return Err(PublishError::Unroutable { destination });
             }
             Ok(())
         }

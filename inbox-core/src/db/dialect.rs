@@ -77,8 +77,10 @@ pub struct TableNames {
     pub(super) messages: String,
     pub(super) locks: String,
     pub(super) replays: String,
-    /// The plain name of `messages`, as a value.
+    pub(super) outbox: String,
+    /// Plain names, as values.
     pub(super) messages_unqualified: String,
+    pub(super) outbox_unqualified: String,
 }
 
 impl TableNames {
@@ -91,9 +93,24 @@ impl TableNames {
             messages: qualified(tables.messages_name()),
             locks: qualified(tables.locks_name()),
             replays: qualified(tables.replays_name()),
+            outbox: qualified(tables.outbox_name()),
             messages_unqualified: tables.messages_name().to_owned(),
+            outbox_unqualified: tables.outbox_name().to_owned(),
         }
     }
+}
+
+/// A table, quoted, in the schema that was asked for. Without one the session finds it.
+pub(super) fn as_configured<Db: Dialect>(tables: &Tables, name: &str) -> String {
+    match tables.schema_name() {
+        Some(schema) => format!("{}.{}", Db::quoted(schema), Db::quoted(name)),
+        None => Db::quoted(name),
+    }
+}
+
+/// The condition for these rows.
+pub(super) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
+    format!("id IN ({})", list(ids, |id| id.to_string()))
 }
 
 /// Joins with commas. SQL has no empty lists, so that one is `NULL`, which equals nothing.

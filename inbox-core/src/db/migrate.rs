@@ -3,12 +3,12 @@
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{AssertSqlSafe, SqlSafeStr as _};
 
-use super::dialect::Dialect;
+use super::dialect::{Dialect, as_configured};
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 6] = [
-    "inbox", "messages", "waking", "stored", "replays", "answers",
+const MIGRATIONS: [&str; 7] = [
+    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox",
 ];
 
 /// The SQL files of one database.
@@ -44,10 +44,7 @@ pub enum MigrationError {
 
 /// A migrator with a ledger of its own, apart from the application's `_sqlx_migrations`.
 pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {
-    let qualified = |name: &str| match tables.schema_name() {
-        Some(schema) => format!("{}.{}", Db::quoted(schema), Db::quoted(name)),
-        None => Db::quoted(name),
-    };
+    let qualified = |name: &str| as_configured::<Db>(tables, name);
     let published = Tables::default();
     // The name of an index is that of its table and a suffix.
     let rename = |word: &str| {

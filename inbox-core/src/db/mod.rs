@@ -12,6 +12,8 @@
 //! | `commit` | fence and commit a handler's transaction |
 //! | `attempts`, `dead_letters` | failures: count, give up |
 //! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
+//! | `outbox/` | messages to publish: write, take, record, look at |
+//! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
 //! | `errors` | what an error code means |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
@@ -34,9 +36,11 @@ pub(crate) mod driver;
 mod errors;
 mod inspect;
 mod isolation;
+mod lock;
 mod migrate;
 #[cfg(feature = "mysql")]
 mod mysql;
+pub(crate) mod outbox;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod retention;
@@ -57,10 +61,11 @@ pub use errors::ErrorClass;
 pub use inspect::{Finding, Inspection, Requisites, Severity};
 pub use isolation::Isolation;
 pub use migrate::MigrationError;
+pub use outbox::{Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, Unsent};
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
 pub use stored::{
-    Aggregate, Ended, Ending, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received,
+    Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received,
     ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
     StoredRows, Turn, WaitingMessage,
 };

@@ -1,4 +1,4 @@
-//! The purge: deletes claims, counted failures and done messages that are older than their retention.
+//! The purge: deletes the rows that are older than their retention.
 
 use std::time::{Duration, SystemTime};
 
@@ -63,6 +63,8 @@ pub enum Expiring {
     Attempts,
     /// Stored messages, by the time at which they were done.
     Stored,
+    /// Messages of the outbox, by the time at which they were sent.
+    Sent,
 }
 
 impl Expiring {
@@ -72,6 +74,15 @@ impl Expiring {
             Self::Claims => (&tables.processed, "received_at"),
             Self::Attempts => (&tables.attempts, "last_failed_at"),
             Self::Stored => (&tables.messages, "done_at"),
+            Self::Sent => (&tables.outbox, "sent_at"),
+        }
+    }
+
+    /// The columns that tell one of them from the others.
+    pub(super) const fn key(self) -> &'static [&'static str] {
+        match self {
+            Self::Sent => &["id"],
+            _ => &["message_id", "consumer_name"],
         }
     }
 }
@@ -117,7 +128,10 @@ pub enum Purged {
 
 /// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
 /// for all consumers, and a stored message that is not done needs itself.
-pub(super) fn is_needed(tables: &TableNames) -> String {
+pub(super) fn is_needed(rows: Expiring, tables: &TableNames) -> String {
+    if rows == Expiring::Sent {
+        return "FALSE".to_owned();
+    }
     format!(
         "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \
              WHERE letter.message_id = old.message_id AND letter.replayed_at IS NULL \

@@ -69,7 +69,8 @@ pub(super) use id_options;
 /// A [`PublishError`] without its destination, so that `?` can make one of any error.
 pub(super) enum Unpublished {
     Unroutable,
-    Refused,
+    Refused(String),
+    Invalid(String),
     Failed(BoxError),
 }
 
@@ -84,13 +85,30 @@ impl Unpublished {
         let destination = destination.to_owned();
         match self {
             Self::Unroutable => PublishError::Unroutable { destination },
-            Self::Refused => PublishError::Refused { destination },
+            Self::Refused(reason) => PublishError::Refused {
+                destination,
+                reason,
+            },
+            Self::Invalid(reason) => PublishError::Invalid {
+                destination,
+                reason,
+            },
             Self::Failed(source) => PublishError::Failed {
                 destination,
                 source,
             },
         }
     }
+}
+
+/// Refuses a payload that the broker is known not to take.
+pub(super) fn at_most(bytes: usize, most: usize, limit: &str) -> Result<(), Unpublished> {
+    if bytes <= most {
+        return Ok(());
+    }
+    Err(Unpublished::Invalid(format!(
+        "it has {bytes} bytes, and {limit} is {most}; publish a reference to its content"
+    )))
 }
 
 /// Limits a publish's wait for a connection: those before it try one after another.

@@ -1,11 +1,12 @@
 //! Puts an inbox together from a configuration that was checked.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{
-    Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
+    Capabilities, ConsumerName, Expiring, InboxDatabase, Isolation, Layout, Learned,
+    TransactionOptions,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -16,8 +17,10 @@ use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
     SharingLimits, UNROUTED_LANE, listens_to,
 };
-use crate::observe::{Clock, Counters, Monitor};
+use crate::observe::{Clock, Counters, Monitor, RelayWatch};
+use crate::operate::Purge;
 use crate::receive::{BrokerReceiver, Demands};
+use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
 /// How long after a handler's time limit the server ends an idle transaction by itself.
@@ -74,6 +77,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
         });
     }
     let stop = CancellationToken::new();
+    let relay = config
+        .publishers
+        .pop()
+        .map(|publisher| (publisher, Arc::<RelayWatch>::default()));
+    let relay_watch = relay.as_ref().map(|(_, watch)| Arc::clone(watch));
     let cx = Arc::new(Context {
         settings: config.settings,
         concurrency,
@@ -92,19 +100,34 @@ pub(super) fn assemble<Db: InboxDatabase>(
         exclusive: [Exclusive::default(), Exclusive::default()],
         to_store,
         backlog,
-        monitor: monitor(&any_source, &receivers, stop.clone()),
+        without_relay: relay.is_none().then(Once::new),
+        monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
         clock,
         hook: config.hook,
         stop,
         cut_off: CancellationToken::new(),
     });
+    let relay = relay
+        .map(|(publisher, watch)| Relay::new(Arc::clone(&cx), &config.tables, publisher, watch));
+    let mut rows = Vec::from_iter(relay.is_some().then_some(Expiring::Sent));
     // Without a source nothing has checked its retention against a broker.
-    let purge = config.purge.filter(|_| !receivers.is_empty());
+    if !receivers.is_empty() {
+        rows.extend([Expiring::Claims, Expiring::Attempts, Expiring::Stored]);
+    }
+    let purge = config
+        .purge
+        .filter(|_| !rows.is_empty())
+        .map(|policy| Purge {
+            cx: Arc::clone(&cx),
+            policy,
+            rows,
+        });
     Some(Inbox {
         cx,
         receivers,
         any_source,
         arrivals,
+        relay,
         purge,
     })
 }
@@ -187,6 +210,7 @@ fn register<Db: InboxDatabase>(
 fn monitor<Db: InboxDatabase>(
     any_source: &Route<Db>,
     receivers: &[BrokerReceiver<Db>],
+    relay: Option<Arc<RelayWatch>>,
     stop: CancellationToken,
 ) -> Monitor {
     let handlers = any_source.handlers.iter();
@@ -203,6 +227,7 @@ fn monitor<Db: InboxDatabase>(
         consumers.collect(),
         unrouted.collect(),
         sources.collect(),
+        relay,
         stop,
     )
 }

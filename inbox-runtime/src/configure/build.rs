@@ -49,7 +49,12 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     }
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
-            assemble(config, Layout::new(inspection.statements), clock, asked)
+            let layout = Layout::new(inspection.statements).publishing(
+                config.publishers.first().cloned(),
+                inspection.largest_payload.0,
+                config.settings.listen_notify,
+            );
+            assemble(config, layout, clock, asked)
         }
         _ => None,
     };

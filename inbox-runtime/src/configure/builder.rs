@@ -1,15 +1,16 @@
 //! Everything that an application can set.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{HandlerOn, InboxDatabase, Requirements, SharedState, Source, Tables};
+use inbox_core::{HandlerOn, InboxDatabase, Publisher, Requirements, SharedState, Source, Tables};
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
-use crate::model::RetryPolicy;
+use crate::model::{RelayPolicy, RetryPolicy};
 use crate::operate::PurgePolicy;
 
 impl<Db: InboxDatabase> Inbox<Db> {
@@ -17,7 +18,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///
     /// The pool stays the application's: workers take a connection while they have messages and return it,
     /// reset, when they idle or a tenth of its `max_lifetime` has passed. It must be large enough for the concurrency and one
-    /// more, or three more with a stored handler.
+    /// more, and two more with a stored handler, and one more with a relay.
     ///
     /// On PostgreSQL every message begins with the session as the pool made it: settings and role that a handler
     /// changed are reset to what the pool's connection options and `after_connect` had set. Settings with a dot in
@@ -72,6 +73,21 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             requirements,
             handler: Box::new(handler),
         });
+        self
+    }
+
+    /// Sends what transactions have [published](crate::guide::outbox) to the broker of `publisher`.
+    ///
+    /// Any number of processes may have a relay on one outbox, all to the same broker. A service that only sends has a
+    /// relay, and neither sources nor handlers.
+    pub fn relay(mut self, publisher: impl Publisher + 'static) -> Self {
+        self.config.publishers.push(Arc::new(publisher));
+        self
+    }
+
+    /// Sets when the relay sets a message aside, and what that means for its key.
+    pub const fn relay_policy(mut self, policy: RelayPolicy) -> Self {
+        self.config.settings.relay = policy;
         self
     }
 
@@ -189,18 +205,19 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Lets processes tell each other at once of messages that they have [stored](crate::guide::stored_mode), with
-    /// PostgreSQL's LISTEN and NOTIFY. Give it to those that store and to those that process; polling goes on.
+    /// Lets processes tell each other at once of messages that they have [stored](crate::guide::stored_mode) or
+    /// [published](crate::guide::outbox), with PostgreSQL's LISTEN and NOTIFY. Give it to those that write and to those that
+    /// process or relay; polling goes on.
     ///
-    /// It costs each process a connection beside its pool, and each commit that stores one notification. PostgreSQL
+    /// It costs each process a connection beside its pool, and each commit that writes one notification. PostgreSQL
     /// lets only one such commit finish at a time. Not behind a pooler in transaction mode.
     pub const fn listen_notify(mut self) -> Self {
         self.config.settings.listen_notify = true;
         self
     }
 
-    /// How often the database is asked for stored, parked and replayed messages that are due (default 1 s). A message
-    /// that this process itself stored or parked is tried when it is due.
+    /// How often the database is asked for stored, parked and replayed messages that are due, and for those in the
+    /// outbox (default 1 s). What this process itself has stored, parked or published does not wait for that.
     pub const fn poll_interval(mut self, interval: Duration) -> Self {
         self.config.settings.poll_interval = interval;
         self
@@ -212,6 +229,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// A worker acks in groups of up to 64, at the latest when it has no more messages, or with the first commit 50 ms
     /// after the first of the group. A crash of the server before that takes back effect and claim together, and the
     /// redelivery does both again: no message is lost or applied twice.
+    ///
+    /// A transaction that has published always waits for the disk.
     ///
     /// What it weakens: other sessions can see an effect that a crash then takes back until the redelivery. What they
     /// do by it (a mail, a message sent by something else) is not taken back. And the processes of one consumer must
@@ -277,6 +296,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Every inbox purges for all consumers of its tables, so the shortest time among them holds.
     pub const fn keep_stored(mut self, time: Duration) -> Self {
         self.config.settings.keep_stored = time;
+        self
+    }
+
+    /// How long a message stays in the outbox after it was sent, for people to look at (default 1 day; from zero to 100
+    /// years). Then the [purge](Self::purge) of a process with a relay removes it. What is not sent is never removed.
+    pub const fn keep_sent(mut self, time: Duration) -> Self {
+        self.config.settings.keep_sent = time;
         self
     }
 

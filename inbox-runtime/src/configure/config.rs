@@ -1,10 +1,11 @@
 //! What the builder was given, and the defaults that follow from it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    HandlerOn, HandlerSpec, InboxDatabase, Peer, Requirements, Source, StateMap, Tables,
+    HandlerOn, HandlerSpec, InboxDatabase, Peer, Publisher, Requirements, Source, StateMap, Tables,
 };
 use sqlx::Pool;
 
@@ -25,6 +26,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
+    /// More than one is refused.
+    pub(super) publishers: Vec<Arc<dyn Publisher>>,
     pub(super) state: StateMap,
     pub(super) repeated_state: Vec<&'static str>,
     pub(super) ignored: BTreeSet<String>,
@@ -56,6 +59,7 @@ impl<Db: InboxDatabase> Config<Db> {
             id_scopes: Vec::new(),
             shared_id_spaces: Vec::new(),
             handlers: Vec::new(),
+            publishers: Vec::new(),
             state: StateMap::new(),
             repeated_state: Vec::new(),
             ignored: BTreeSet::new(),
@@ -74,6 +78,11 @@ impl<Db: InboxDatabase> Config<Db> {
 
     pub(super) fn specs(&self) -> impl Iterator<Item = HandlerSpec> {
         self.handlers.iter().map(|candidate| candidate.spec)
+    }
+
+    /// Whether it belongs to a service that only sends.
+    pub(super) fn is_relay_alone(&self) -> bool {
+        !self.publishers.is_empty() && self.handlers.is_empty() && self.sources.is_empty()
     }
 
     pub(super) fn longest_timeout(&self) -> Duration {

@@ -14,6 +14,8 @@ pub(crate) struct Backlog {
     pub(crate) news: Notify,
     /// Wakes the poller: this process has written a message that is due later.
     pub(crate) scheduled: Notify,
+    /// Wakes the relay: a transaction that wrote to the outbox has committed.
+    pub(crate) published: Notify,
 }
 
 pub(crate) struct LaneBacklog {
@@ -40,6 +42,7 @@ impl Backlog {
             has_stale: Flag::default(),
             news: Notify::new(),
             scheduled: Notify::new(),
+            published: Notify::new(),
         }
     }
 

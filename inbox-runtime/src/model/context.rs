@@ -1,7 +1,7 @@
 //! What all parts of one running inbox share.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, Mode, StateMap};
@@ -37,6 +37,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// To the task that stores messages. The prefetch of their sources is its bound.
     pub(crate) to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
+    /// Where there is no relay: for the one warning that says so.
+    pub(crate) without_relay: Option<Once>,
 
     pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
@@ -55,6 +57,19 @@ impl<Db: InboxDatabase> Context<Db> {
             self.queue.push(job);
         } else if let Err(after_the_shutdown) = self.to_store.send(job) {
             self.queue.push(after_the_shutdown.0);
+        }
+    }
+
+    /// A handler has committed messages to the outbox.
+    pub(crate) fn note_published(&self) {
+        match &self.without_relay {
+            None => self.backlog.published.notify_one(),
+            Some(once) => once.call_once(|| {
+                tracing::warn!(
+                    "a handler has published, and this inbox has no relay; add `.relay(publisher)`, unless another \
+                     process has one"
+                );
+            }),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::relay::RelayPolicy;
 use super::retry::RetryPolicy;
 
 pub(crate) const SHORTEST_RETENTION: Duration = Duration::from_secs(60);
@@ -18,7 +19,9 @@ pub(crate) struct Settings {
     pub(crate) poll_interval: Duration,
     pub(crate) retention: Duration,
     pub(crate) keep_stored: Duration,
+    pub(crate) keep_sent: Duration,
     pub(crate) retry: RetryPolicy,
+    pub(crate) relay: RelayPolicy,
     pub(crate) pause_after: u32,
     pub(crate) ack_after_flush: bool,
     pub(crate) dead_letter_collisions: bool,
@@ -38,7 +41,9 @@ impl Default for Settings {
             // With its defaults Kafka keeps a record for up to 14 days.
             retention: Duration::from_secs(15 * 24 * 60 * 60),
             keep_stored: Duration::from_hours(7 * 24),
+            keep_sent: Duration::from_hours(24),
             retry: RetryPolicy::default(),
+            relay: RelayPolicy::default(),
             pause_after: 10,
             ack_after_flush: false,
             dead_letter_collisions: false,

@@ -28,6 +28,10 @@ pub struct Health {
     pub failing_consumers: Vec<String>,
     /// Dead letters since the last minute without one, as when one type among several has no handler.
     pub recent_dead_letters: u64,
+    /// Whether the outbox has a dead letter, or a message that has waited for a minute. [`Monitor::relay`] says more.
+    ///
+    /// [`Monitor::relay`]: crate::Monitor::relay
+    pub is_outbox_stuck: bool,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
     /// privilege, a dead letter that cannot be stored.
     pub fault: Option<String>,
@@ -36,13 +40,13 @@ pub struct Health {
 impl Health {
     /// Shall this instance get traffic? Yes if it reaches its database and its sources, and is not stopping.
     ///
-    /// What handlers do plays no part: a partner that is away would take all instances out at once.
+    /// What handlers do plays no part, nor does the relay's broker: a partner that is away would take all instances out at once.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, paused, failing or at fault, and from ten recent dead letters on.
+    /// Must somebody look? Yes if anything is down, paused, failing, stuck or at fault, and from ten recent dead letters on.
     /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
@@ -54,6 +58,7 @@ impl Health {
             || !self.paused_consumers.is_empty()
             || !self.failing_consumers.is_empty()
             || self.recent_dead_letters >= TOO_MANY.into()
+            || self.is_outbox_stuck
             || self.fault.is_some()
     }
 

@@ -5,6 +5,7 @@ mod counts;
 mod health;
 mod monitor;
 mod refusals;
+mod relay;
 mod step;
 
 pub(crate) use clock::Clock;
@@ -14,6 +15,8 @@ pub(crate) use health::Watched;
 pub use health::{Condition, Health};
 pub use monitor::Monitor;
 pub(crate) use refusals::Refusals;
+pub use relay::RelayStatus;
+pub(crate) use relay::RelayWatch;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;

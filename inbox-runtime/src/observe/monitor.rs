@@ -9,9 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
 use super::health::{Health, Watched};
+use super::relay::{RelayStatus, RelayWatch};
 
 /// For how long a fault is shown. One that lasts is met again sooner.
 const FAULT_SHOWN: Duration = Duration::from_secs(60);
+
+/// An outbox is stuck when a message has been in it for so long.
+const LONGEST_LAG: Duration = Duration::from_secs(60);
 
 type Named<T> = Vec<(String, Arc<T>)>;
 
@@ -40,6 +44,7 @@ struct State {
     unrouted: Named<Counters>,
     database: Watched,
     sources: Named<Watched>,
+    relay: Option<Arc<RelayWatch>>,
     fault: Mutex<Option<(Instant, String)>>,
     stop: CancellationToken,
 }
@@ -49,6 +54,7 @@ impl Monitor {
         consumers: Named<Counters>,
         unrouted: Named<Counters>,
         sources: Named<Watched>,
+        relay: Option<Arc<RelayWatch>>,
         stop: CancellationToken,
     ) -> Self {
         Self(Arc::new(State {
@@ -56,6 +62,7 @@ impl Monitor {
             unrouted,
             database: Watched::default(),
             sources,
+            relay,
             fault: Mutex::default(),
             stop,
         }))
@@ -79,6 +86,12 @@ impl Monitor {
         Counts::sum(all.map(|(_, counters)| &**counters))
     }
 
+    /// What the relay has sent, and the size and lag of the outbox; `None`: this inbox has no relay.
+    #[must_use]
+    pub fn relay(&self) -> Option<RelayStatus> {
+        self.0.relay.as_deref().map(RelayWatch::status)
+    }
+
     /// Whether the inbox can do its work now.
     #[must_use]
     pub fn health(&self) -> Health {
@@ -99,6 +112,9 @@ impl Monitor {
             recent_dead_letters: all
                 .map(|(_, counters)| counters.recent_dead_letters())
                 .sum(),
+            is_outbox_stuck: self
+                .relay()
+                .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
@@ -150,6 +166,7 @@ mod tests {
             vec![handler(), handler()],
             vec![counted("orders", &[Event::DeadLetter])],
             Vec::new(),
+            None,
             CancellationToken::new(),
         );
         let counts = monitor.consumer("billing").unwrap();

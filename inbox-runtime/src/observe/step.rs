@@ -25,6 +25,8 @@ pub enum Step {
     AfterStore,
     /// Before 1, for a message from the database: this process has its lease.
     AfterLease,
+    /// In the relay: the broker has confirmed this message of the outbox, which does not know yet.
+    AfterPublish,
 }
 
 impl Step {

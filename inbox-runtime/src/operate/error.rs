@@ -97,6 +97,16 @@ pub enum OperatorError {
         /// The head.
         head: i64,
     },
+    /// The outbox has no such message that could be retried or discarded.
+    #[error(
+        "the outbox has no {wanted} {id}: it was sent, retried or discarded, or the number is another one; list them"
+    )]
+    NotInOutbox {
+        /// The number asked for.
+        id: i64,
+        /// What the act takes, such as "dead letter".
+        wanted: &'static str,
+    },
     /// The id belongs to a replay of other messages.
     #[error(
         "the replay id {:?} was used by {:?} for another selection, {}; choose a new id, or give that selection to continue",
@@ -158,6 +168,7 @@ pub(super) enum Subject<'a> {
     DeadLetter(i64),
     Head(i64),
     Replay(&'a str),
+    Outbox,
 }
 
 impl Subject<'_> {
@@ -178,6 +189,7 @@ impl fmt::Display for Subject<'_> {
             Self::DeadLetter(id) => write!(f, "dead letter {id}"),
             Self::Head(row) => write!(f, "stored message {row}"),
             Self::Replay(id) => write!(f, "replay {id:?}"),
+            Self::Outbox => f.write_str("the outbox"),
         }
     }
 }

@@ -4,6 +4,7 @@ mod access;
 pub mod dead_letters;
 mod error;
 mod migrate;
+pub mod outbox;
 mod purge;
 pub mod stored;
 

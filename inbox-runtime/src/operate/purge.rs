@@ -19,7 +19,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// How often a run steps back where the pool has no connection to spare.
 const STEPS_BACK: u32 = 5;
 
-/// How claims and done stored messages are removed that are older than their retention.
+/// How claims, done stored messages and sent ones are removed that are older than their retention.
 ///
 /// One batch is one short transaction. Between two of them is a pause, which matters more than the size: without it the
 /// claims of new messages are the slower for it.
@@ -96,6 +96,8 @@ impl PurgePolicy {
 pub(crate) struct Purge<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
     pub(crate) policy: PurgePolicy,
+    /// The rows whose retention this process knows.
+    pub(crate) rows: Vec<Expiring>,
 }
 
 /// Why a run ended before it was through.
@@ -142,7 +144,7 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     /// One run, after so many `tries` that came to nothing: batches until one of each kind has found nothing more.
     async fn purge(&self, tries: u32) -> Result<(), Ended> {
-        for rows in [Expiring::Claims, Expiring::Attempts, Expiring::Stored] {
+        for &rows in &self.rows {
             let (mut examined_in_all, mut removed_in_all, mut batches) = (0, 0, 0_u64);
             let mut from = None;
             loop {
@@ -190,6 +192,7 @@ impl<Db: InboxDatabase> Purge<Db> {
     ) -> Result<Purged, Ended> {
         let age = match rows {
             Expiring::Stored => self.cx.settings.keep_stored,
+            Expiring::Sent => self.cx.settings.keep_sent,
             _ => self.cx.settings.retention,
         };
         let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);

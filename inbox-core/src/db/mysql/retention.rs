@@ -3,9 +3,8 @@
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
-use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::{TableNames, list};
-use crate::db::driver::{Answers, Query, one_row, run};
+use crate::db::driver::{Answers, Query, Row, one_row, run};
 use crate::db::retention::{
     LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, STATEMENT_LIMIT, is_needed,
 };
@@ -57,15 +56,17 @@ async fn delete_expired(
     batch: &PurgeBatch<'_>,
 ) -> sqlx::Result<Purged> {
     let (table, time) = batch.rows.table_and_time(tables);
+    let key = batch.rows.key();
     let cutoff = Query::<MySql>::new(
         "SELECT CAST(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $1 MICROSECOND AS CHAR)",
     );
     let cutoff = cutoff.integer(microseconds(batch.cutoff));
     let cutoff = cutoff.one(conn).await?.text(0)?;
     let rows = Query::<MySql>::new(format!(
-        "SELECT {KEY_COLUMNS}, CAST({time} AS CHAR), {} FROM {table} AS old \
+        "SELECT CAST({time} AS CHAR), {}, {} FROM {table} AS old \
          WHERE {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
-        is_needed(tables)
+        is_needed(batch.rows, tables),
+        key.join(", "),
     ))
     .text(batch.from.map_or(EARLIEST, |from| &from.at))
     .text(&*cutoff)
@@ -77,28 +78,26 @@ async fn delete_expired(
     let mut keys = Vec::with_capacity(rows.len());
     let mut next = None;
     for row in &rows {
-        let is_needed = row.flag(3)?;
+        let is_needed = row.flag(1)?;
         if !is_needed {
-            keys.push(format!(
-                "SELECT {} AS id, {} AS consumer",
-                binary(row.bytes(0)?),
-                binary(row.bytes(1)?)
-            ));
+            keys.push(select_key(row, key)?);
         }
         let previous = next.as_ref().or(batch.from);
         next = Some(PurgePosition::after(
             previous,
-            row.text(2)?,
+            row.text(0)?,
             is_needed.into(),
         ));
     }
+    let is_equal = |column| format!("{column} = expired_{column}");
+    let has_key = Vec::from_iter(key.iter().map(is_equal)).join(" AND ");
     let mut removed = 0;
     for keys in keys.chunks(AT_ONCE) {
         // A join, because for a long IN list the server scans the table, and so waits for every claim in work.
         // Checks the time again, for rows that changed meanwhile; `+ INTERVAL 0` keeps it off the index.
         let delete = format!(
             "DELETE {table} FROM ({}) AS expired STRAIGHT_JOIN {table} \
-             ON message_id = expired.id AND consumer_name = expired.consumer \
+             ON {has_key} \
              WHERE {time} + INTERVAL 0 SECOND < '{cutoff}'",
             keys.join(" UNION ALL ")
         );
@@ -110,4 +109,17 @@ async fn delete_expired(
         removed,
         next,
     })
+}
+
+/// A SELECT of the key that ends `row`, as literals.
+fn select_key(row: &Row<MySql>, key: &[&str]) -> sqlx::Result<String> {
+    let mut values = Vec::new();
+    for (position, column) in (2..).zip(key) {
+        let value = match *column {
+            "id" => row.integer::<i64>(position)?.to_string(),
+            _ => binary(row.bytes(position)?),
+        };
+        values.push(format!("{value} AS expired_{column}"));
+    }
+    Ok(format!("SELECT {}", values.join(", ")))
 }

@@ -38,7 +38,7 @@ impl Retention for Postgres {
              SELECT count(*), (SELECT count(*) FROM removed), max(at)::text, \
                  count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
              FROM examined",
-            is_needed = is_needed(&statements.tables),
+            is_needed = is_needed(batch.rows, &statements.tables),
             cutoff = "to_timestamp($2 / 1e6)",
         ))
         .text(batch.from.map_or("-infinity", |from| &from.at))

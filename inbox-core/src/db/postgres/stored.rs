@@ -13,7 +13,7 @@ use crate::db::claim::storable;
 use crate::db::dialect::Hex;
 use crate::db::driver::{Answers, Query, run};
 use crate::db::stored::lease::{Leasing, Nonce};
-use crate::db::stored::notify::Notifying;
+use crate::db::stored::notify::{Heard, Notifying};
 use crate::db::stored::order::{Advancing, first_in_line};
 use crate::db::stored::receipt::{RECEIVED_COLUMNS, Storing};
 use crate::db::stored::{Aggregate, LeaseTerms, LeasedMessage, Received, StoredRows};
@@ -122,31 +122,38 @@ impl Notifying for Postgres {
     const HAS_NOTIFY: bool = true;
 
     async fn notify(rows: StoredRows<'_, Self>, consumer: &str) -> sqlx::Result<()> {
-        let notify = format!("NOTIFY {}, {}", channel(rows.statements), text(consumer));
+        let notify = format!("NOTIFY {}, {}", channel(rows.table), text(consumer));
         run::<Self>(rows.conn, notify).await
+    }
+
+    fn and_notify(outbox: &str) -> String {
+        format!("RETURNING pg_notify('{}', '')", channel(outbox))
     }
 
     async fn listen(
         pool: &PgPool,
         statements: &Statements,
-        mut heard: impl FnMut(Option<&str>) + Send,
+        mut heard: impl FnMut(Heard<'_>) + Send,
     ) -> sqlx::Result<()> {
         let own = PgPoolOptions::new().connect_lazy_with((*pool.connect_options()).clone());
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false);
-        listener.listen(&channel(statements)).await?;
-        heard(None);
+        let stored = channel(&statements.tables.messages);
+        // Without its schema, which an application's transaction does not know.
+        let outbox = channel(&statements.tables.outbox_unqualified);
+        listener.listen_all([&*stored, &*outbox]).await?;
+        heard(Heard::Listening);
         while let Some(notification) = listener.try_recv().await? {
-            heard(Some(notification.payload()));
+            heard(match notification.channel() == stored {
+                true => Heard::Stored(notification.payload()),
+                false => Heard::Published,
+            });
         }
         Ok(())
     }
 }
 
-/// One for each table of messages; hashed, because a name can have only 63 bytes.
-fn channel(statements: &Statements) -> String {
-    format!(
-        "inbox_{}",
-        Hex(&Sha256::digest(&statements.tables.messages)[..8])
-    )
+/// One for each table; hashed, because a name can have only 63 bytes.
+fn channel(table: &str) -> String {
+    format!("inbox_{}", Hex(&Sha256::digest(table)[..8]))
 }

@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 6] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 7] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -162,5 +162,35 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 6
         expires_by: None,
         privileges: &[],
     };
-    [claims, dead_letters, attempts, messages, locks, replays]
+    let outbox = Needed {
+        name: tables.outbox_name(),
+        columns: vec![
+            ("id", Integer(8), WithSerial),
+            ("message_id", MESSAGE_ID, Always),
+            ("destination", NOTE, Always),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("created_at", Time, WithNow),
+            ("status", Text(10), Always),
+            ("held_key", Id(MAX_ID_BYTES), Sometimes),
+            ("next_attempt_at", Time, Sometimes),
+            ("attempts", Integer(4), ByDefault("0")),
+            ("failure", NOTE, Sometimes),
+            ("unroutable_since", Time, Sometimes),
+            ("sent_at", Time, Sometimes),
+        ],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    [
+        claims,
+        dead_letters,
+        attempts,
+        messages,
+        locks,
+        replays,
+        outbox,
+    ]
 }

@@ -12,6 +12,7 @@ const FILES: Files = [
     include_str!("../../../migrations/sqlite/0004_stored.sql"),
     include_str!("../../../migrations/sqlite/0005_replays.sql"),
     include_str!("../../../migrations/sqlite/0006_answers.sql"),
+    include_str!("../../../migrations/sqlite/0007_outbox.sql"),
 ];
 
 pub(super) async fn migrate(

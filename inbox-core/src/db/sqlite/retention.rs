@@ -4,7 +4,6 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
-use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::TableNames;
 use crate::db::driver::Query;
 use crate::db::retention::{
@@ -46,12 +45,13 @@ impl Retention for Sqlite {
 
 fn examine_and_delete(tables: &TableNames, rows: Expiring) -> [String; 2] {
     let (table, time) = rows.table_and_time(tables);
+    let key = rows.key().join(", ");
     // A time written by hand may sort before the cutoff and mean a later one, or none at all.
     let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
     let examined = format!(
-        "SELECT {KEY_COLUMNS}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
+        "SELECT {key}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
          WHERE {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
-        is_needed(tables)
+        is_needed(rows, tables)
     );
     [
         format!(
@@ -60,8 +60,8 @@ fn examine_and_delete(tables: &TableNames, rows: Expiring) -> [String; 2] {
              FROM examined"
         ),
         format!(
-            "DELETE FROM {table} WHERE ({KEY_COLUMNS}) IN \
-             (SELECT {KEY_COLUMNS} FROM ({examined}) WHERE NOT is_needed)"
+            "DELETE FROM {table} WHERE ({key}) IN \
+             (SELECT {key} FROM ({examined}) WHERE NOT is_needed)"
         ),
     ]
 }
@@ -96,6 +96,7 @@ mod tests {
                 "inbox_attempts_last_failed_at (last_failed_at>? AND last_failed_at<?)",
             ),
             (Expiring::Stored, "(done_at>? AND done_at<?)"),
+            (Expiring::Sent, "(sent_at>? AND sent_at<?)"),
         ] {
             for statement in &examine_and_delete(&tables, rows) {
                 let plan = plan(&mut conn, statement).await;

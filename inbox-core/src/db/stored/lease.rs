@@ -6,9 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::order::Aggregate;
-use super::rows::{AT_ONCE, StoredRows, has_id};
-use crate::db::dialect::{Dialect, list};
+use super::rows::{AT_ONCE, StoredRows};
+use crate::db::dialect::{Dialect, has_id, list};
 use crate::db::driver::{Query, Row, run};
+use crate::db::lock::lock;
 use crate::db::session::Sessions;
 use crate::message::{Envelope, InvalidDocument};
 
@@ -306,7 +307,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Releases leases of any consumer that have run out, a thousand at most, and returns how many. Their messages get
     /// their old places among those that are due. One process does this at a time.
     pub async fn reap(&mut self) -> sqlx::Result<usize> {
-        self.lock("reaper").await?;
+        lock::<Db>(self.conn, self.statements, "reaper").await?;
         // Without statistics, nearly every row is taken for leased.
         if !Db::BY_INDEX.is_empty() {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;

@@ -19,6 +19,7 @@ mod selection;
 
 pub use dead::StoppedAggregate;
 pub use lease::{Ending, Lease, LeaseTerms, LeasedMessage};
+pub use notify::Heard;
 pub use order::{Aggregate, Turn};
 pub use park::WaitingMessage;
 pub use poll::Poll;

@@ -1,4 +1,4 @@
-//! Tells other processes that a consumer has new messages, where the database can. Polling makes up for what is missed.
+//! Tells other processes that a consumer or the outbox has new messages, where the database can. Polling makes up for what is missed.
 
 use std::future::{pending, ready};
 
@@ -6,6 +6,17 @@ use sqlx::Pool;
 
 use super::rows::StoredRows;
 use crate::db::dialect::Dialect;
+
+/// What a listener learns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Heard<'a> {
+    /// It listens from now on.
+    Listening,
+    /// Messages were stored for this consumer.
+    Stored(&'a str),
+    /// Messages were written to the outbox.
+    Published,
+}
 
 /// How a database passes notifications.
 pub trait Notifying: Dialect {
@@ -20,12 +31,17 @@ pub trait Notifying: Dialect {
         ready(Ok(()))
     }
 
-    /// Listens on a connection beside those of `pool`, until that is lost. Calls `heard` with `None` as soon as it
-    /// listens, and then with each name.
+    /// The end of an INSERT into the outbox of this plain name that tells of it when the transaction commits.
+    #[must_use]
+    fn and_notify(_outbox: &str) -> String {
+        String::new()
+    }
+
+    /// Listens on a connection beside those of `pool`, until that is lost.
     fn listen(
         _pool: &Pool<Self>,
         _statements: &Self::Statements,
-        _heard: impl FnMut(Option<&str>) + Send,
+        _heard: impl FnMut(Heard<'_>) + Send,
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         pending()
     }

@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use super::rows::{AT_ONCE, StoredRows, has_id};
-use crate::db::dialect::{Dialect, Hex};
+use super::rows::{AT_ONCE, StoredRows};
+use crate::db::dialect::{Dialect, Hex, has_id};
 use crate::db::driver::Query;
+use crate::db::lock::lock;
 use crate::message::MAX_ID_BYTES;
 
 /// The condition for a row that no longer holds up its aggregate.
@@ -84,7 +85,7 @@ pub(in crate::db) fn first_in_line(table: &str, consumer: &str, key: &str) -> St
 impl<Db: Advancing> StoredRows<'_, Db> {
     /// Takes the lock under which a consumer's aggregates grow and advance.
     pub async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
-        self.lock(&format!("order of {consumer}")).await
+        lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await
     }
 
     /// Gives each of these aggregates a head if it has none. Needs [the lock](Self::lock_order).

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use super::lease::is_due;
-use super::rows::{AT_ONCE, StoredRows, has_id};
+use super::rows::{AT_ONCE, StoredRows};
 use crate::db::claim::KEY_COLUMNS;
-use crate::db::dialect::{Dialect, list};
+use crate::db::dialect::{Dialect, has_id, list};
 use crate::db::driver::{Answers, one_row};
 use crate::db::time::moment;
 use crate::message::ConsumerName;

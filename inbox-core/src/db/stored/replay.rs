@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use super::order::Advancing;
-use super::rows::{StoredRows, has_id};
+use super::rows::StoredRows;
 use super::selection::{RowKey, Scan, Selection};
 use crate::db::driver::Query;
 use crate::db::time::moment;

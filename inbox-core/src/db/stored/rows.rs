@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::db::dialect::{Dialect, list};
-use crate::db::driver::{Answers, Query, changed};
+use crate::db::dialect::{Dialect, has_id};
+use crate::db::driver::{Answers, changed};
 
 /// How many rows a statement takes that could find any number.
 pub(super) const AT_ONCE: usize = 1000;
@@ -28,14 +28,6 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
             statements,
             table,
         }
-    }
-
-    /// Waits for a lock that ends with the transaction. An upsert locks its row even if it changes nothing.
-    pub(super) async fn lock(&mut self, name: &str) -> sqlx::Result<()> {
-        let locks = &Db::table_names(self.statements).locks;
-        let or_lock = Db::on_conflict(locks, "name", &[("name", "excluded.name")], "FALSE");
-        let upsert = Query::<Db>::new(format!("INSERT INTO {locks} (name) VALUES ($1) {or_lock}"));
-        upsert.id(name).execute(self.conn).await.map(drop)
     }
 
     /// The ids of the rows that `selection` finds, which is all that follows WHERE.
@@ -92,8 +84,4 @@ impl<Db: Dialect> fmt::Debug for StoredRows<'_, Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("StoredRows").field(&self.table).finish()
     }
-}
-
-pub(super) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
-    format!("id IN ({})", list(ids, |id| id.to_string()))
 }

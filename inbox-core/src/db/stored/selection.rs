@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use super::rows::{StoredRows, has_id};
+use super::rows::StoredRows;
 use crate::db::claim::{ClaimKey, storable};
-use crate::db::dialect::{Dialect, list};
+use crate::db::dialect::{Dialect, has_id, list};
 use crate::db::driver::{Query, Row};
 use crate::db::time::microseconds;
 use crate::message::{Envelope, InvalidDocument};

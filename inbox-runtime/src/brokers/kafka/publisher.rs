@@ -9,15 +9,19 @@ use async_trait::async_trait;
 use inbox_core::{BoxError, Envelope, PublishError, Publisher};
 use rdkafka::config::FromClientConfigAndContext as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::message::OwnedHeaders;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 
 use super::broker::{Kafka, Settings, is_on, refused};
 use super::context::Context;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, at_most, connected_within};
 
 /// No client is replaced sooner, or an outage would make one for each message that waits.
 const SHORTEST_LIFE: Duration = Duration::from_secs(2);
+
+/// librdkafka's default.
+const MESSAGE_MAX_BYTES: usize = 1_000_000;
 
 const DEFAULTS: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
@@ -127,10 +131,11 @@ impl KafkaPublisher {
     }
 
     async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
+        let headers = self.checked_headers(envelope)?;
         let producer = connected_within(self.confirm_timeout, self.producer()).await?;
         let mut record = FutureRecord::to(destination)
             .payload(&envelope.payload[..])
-            .headers(message::headers(envelope)?);
+            .headers(headers);
         record.key = envelope.key.as_deref();
         record.timestamp = envelope.published_at.and_then(message::timestamp);
         let Err((error, _)) = producer.client.send(record, self.confirm_timeout).await else {
@@ -144,18 +149,29 @@ impl KafkaPublisher {
                 code @ (Code::MessageSizeTooLarge
                 | Code::InvalidMessageSize
                 | Code::MessageBatchTooLarge
-                | Code::InvalidRecord
-                | Code::TopicAuthorizationFailed
-                | Code::PolicyViolation),
-            ) => {
-                tracing::warn!(destination, reason = %code, "the message is refused");
-                Unpublished::Refused
+                | Code::InvalidRecord),
+            ) => Unpublished::Invalid(code.to_string()),
+            Some(code @ (Code::TopicAuthorizationFailed | Code::PolicyViolation)) => {
+                Unpublished::Refused(code.to_string())
             }
             _ => {
                 producer.is_stale.store(true, Ordering::Relaxed);
                 error.into()
             }
         })
+    }
+
+    fn checked_headers(&self, envelope: &Envelope) -> Result<OwnedHeaders, Unpublished> {
+        let most = self
+            .setting(&["message.max.bytes"])
+            .and_then(|(_, bytes)| bytes.parse().ok());
+        let limit = "the publisher's `message.max.bytes`";
+        at_most(
+            envelope.payload.len(),
+            most.unwrap_or(MESSAGE_MAX_BYTES),
+            limit,
+        )?;
+        message::headers(envelope).map_err(Unpublished::Invalid)
     }
 
     fn setting(&self, names: &[&str]) -> Option<(&str, &str)> {
@@ -181,6 +197,11 @@ impl fmt::Debug for KafkaPublisher {
 
 #[async_trait]
 impl Publisher for KafkaPublisher {
+    fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let checked = self.checked_headers(envelope);
+        checked.map(drop).map_err(|why| why.at(destination))
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let sent = self.send(destination, envelope).await;
         sent.map_err(|why| why.at(destination))

@@ -75,6 +75,8 @@ impl ApiError {
     const NO_STREAM: u64 = 10_059;
     const NO_CONSUMER: u64 = 10_014;
     const NO_MESSAGE: u64 = 10_037;
+    const MESSAGE_TOO_LARGE: u64 = 10_054;
+    const HEADERS_TOO_LARGE: u64 = 10_097;
 
     pub(super) const fn is_no_stream(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == Self::NO_STREAM)
@@ -82,6 +84,16 @@ impl ApiError {
 
     pub(super) const fn is_no_consumer(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == Self::NO_CONSUMER)
+    }
+
+    pub(super) const fn is_too_large(&self) -> bool {
+        matches!(
+            self,
+            Self::Refused {
+                code: Self::MESSAGE_TOO_LARGE | Self::HEADERS_TOO_LARGE,
+                ..
+            }
+        )
     }
 
     pub(super) const fn is_no_message(&self) -> bool {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Request, RequestErrorKind};
+use async_nats::{HeaderMap, Request, RequestErrorKind};
 use async_trait::async_trait;
 use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 
@@ -60,10 +60,7 @@ impl JetStreamPublisher {
     }
 
     async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
-        let headers = message::headers(envelope)?;
-        if destination.contains(['*', '>']) {
-            return Err("a subject to publish to has no wildcards: name the very subject".into());
-        }
+        let headers = checked_headers(destination, envelope)?;
         let connection = connected_within(self.confirm_timeout, self.connection()).await?;
         let request = Request::new()
             .headers(headers)
@@ -71,22 +68,55 @@ impl JetStreamPublisher {
             .timeout(Some(self.confirm_timeout));
         let subject = destination.to_owned();
         let answer = connection.client.send_request(subject, request).await;
-        let answer = answer.map_err(|error| match error.kind() {
-            RequestErrorKind::NoResponders => Unpublished::Unroutable,
-            _ => format!("{error}{}", connection.last_error).into(),
-        })?;
+        let answer = match answer.map_err(|error| (error.kind(), error)) {
+            Ok(answer) => answer,
+            Err((RequestErrorKind::NoResponders, _)) => {
+                return Err(why_nobody_answered(&connection, destination).await);
+            }
+            Err((RequestErrorKind::MaxPayloadExceeded, error)) => {
+                return Err(Unpublished::Invalid(error.to_string()));
+            }
+            Err((_, error)) => return Err(format!("{error}{}", connection.last_error).into()),
+        };
         match connection::read(&answer.payload) {
             Ok(confirm) if confirm["seq"].is_u64() => Ok(()),
             Ok(_) | Err(ApiError::Failed(_)) => {
                 Err("what answered there is no stream of JetStream".into())
             }
-            Err(refused) => Err(refused.into()),
+            Err(refused) if refused.is_too_large() => {
+                Err(Unpublished::Invalid(refused.to_string()))
+            }
+            Err(refused) => Err(Unpublished::Refused(refused.to_string())),
         }
+    }
+}
+
+fn checked_headers(subject: &str, envelope: &Envelope) -> Result<HeaderMap, Unpublished> {
+    if subject.contains(['*', '>']) || subject.contains(char::is_whitespace) {
+        let problem =
+            "a subject to publish to has no wildcards and no white space: name the very subject";
+        return Err(Unpublished::Invalid(problem.to_owned()));
+    }
+    message::headers(envelope).map_err(Unpublished::Invalid)
+}
+
+/// A stream that has no leader is as silent as one that does not exist, but that is an outage.
+async fn why_nobody_answered(connection: &Connection, subject: &str) -> Unpublished {
+    let filter = serde_json::json!({ "subject": subject });
+    match connection.request("STREAM.NAMES", Some(&filter)).await {
+        Ok(streams) if streams["total"] == 0 => Unpublished::Unroutable,
+        Ok(_) => "its stream does not answer".into(),
+        Err(error) => error.into(),
     }
 }
 
 #[async_trait]
 impl Publisher for JetStreamPublisher {
+    fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let checked = checked_headers(destination, envelope);
+        checked.map(drop).map_err(|why| why.at(destination))
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let sent = self.send(destination, envelope).await;
         sent.map_err(|why| why.at(destination))

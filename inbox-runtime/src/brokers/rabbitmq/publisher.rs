@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
+use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::sync::Semaphore;
 
@@ -127,8 +128,7 @@ impl RabbitMqPublisher {
         (properties, size): (BasicProperties, usize),
         payload: &[u8],
     ) -> Result<(), Unpublished> {
-        let (exchange, routing_key) = route(destination);
-        let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
+        let (exchange, routing_key) = checked_route(destination)?;
         let pool = self.pool().await?;
         let _permit = pool.permits.acquire().await?;
         // A header frame cannot be split: the server answers a larger one by closing the connection.
@@ -136,9 +136,8 @@ impl RabbitMqPublisher {
         if room != 0 && size + FRAME_OVERHEAD > room {
             let problem =
                 format!("its headers take {size} bytes, and the server takes frames of {room}");
-            return Err(problem.into());
+            return Err(Unpublished::Invalid(problem));
         }
-        let classify = |error| classify(error, destination);
         let channel = pool.channel().await.map_err(classify)?;
         let options = BasicPublishOptions {
             mandatory: true,
@@ -151,7 +150,9 @@ impl RabbitMqPublisher {
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
             Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
-            Confirmation::Nack(_) => Err(Unpublished::Refused),
+            Confirmation::Nack(_) => Err(Unpublished::Refused(
+                "a queue is full or not available".to_owned(),
+            )),
             Confirmation::NotRequested => Err("the channel does not confirm".into()),
         }
     }
@@ -189,14 +190,24 @@ fn route(destination: &str) -> (&str, &str) {
     destination.split_once('/').unwrap_or(("", destination))
 }
 
-fn classify(error: lapin::Error, destination: &str) -> Unpublished {
+fn checked_route(destination: &str) -> Result<(ShortString, ShortString), Unpublished> {
+    let (exchange, routing_key) = route(destination);
+    let checked = |name| {
+        short(name).map_err(|problem| Unpublished::Invalid(format!("its destination {problem}")))
+    };
+    Ok((checked(exchange)?, checked(routing_key)?))
+}
+
+fn classify(error: lapin::Error) -> Unpublished {
     let is = |kind| is_soft(&error, &kind);
     if is(AMQPSoftError::NOTFOUND) {
         // The exchange does not exist.
         Unpublished::Unroutable
-    } else if is(AMQPSoftError::ACCESSREFUSED) || is(AMQPSoftError::PRECONDITIONFAILED) {
-        tracing::warn!(destination, reason = %reason(&error), "the message is refused");
-        Unpublished::Refused
+    } else if is(AMQPSoftError::ACCESSREFUSED) {
+        Unpublished::Refused(reason(&error))
+    } else if is(AMQPSoftError::PRECONDITIONFAILED) {
+        // Its size, or a header that means something to the server.
+        Unpublished::Invalid(reason(&error))
     } else {
         error.into()
     }
@@ -204,9 +215,15 @@ fn classify(error: lapin::Error, destination: &str) -> Unpublished {
 
 #[async_trait]
 impl Publisher for RabbitMqPublisher {
+    fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let properties = message::properties(envelope).map_err(Unpublished::Invalid);
+        let checked = properties.and_then(|_| checked_route(destination));
+        checked.map(drop).map_err(|why| why.at(destination))
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let sending = async {
-            let properties = message::properties(envelope)?;
+            let properties = message::properties(envelope).map_err(Unpublished::Invalid)?;
             self.send(destination, properties, &envelope.payload).await
         };
         self.confirmed(destination, sending).await

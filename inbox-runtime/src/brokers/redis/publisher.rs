@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::{Envelope, PublishError, Publisher, SourceError};
 use redis::aio::MultiplexedConnection;
-use redis::{Pipeline, RedisResult};
+use redis::{Pipeline, RedisError, RedisResult};
 use tokio::sync::Mutex;
 
 use super::broker::Redis;
@@ -61,7 +61,7 @@ impl RedisPublisher {
         // The client learns only now that the server has closed an idle connection. At worst this adds duplicates.
         if answers
             .as_ref()
-            .is_err_and(redis::RedisError::is_connection_dropped)
+            .is_err_and(RedisError::is_connection_dropped)
         {
             *self.connection.lock().await = None;
             answers = adds.query_async(&mut self.connection().await?).await;
@@ -102,7 +102,10 @@ impl Publisher for RedisPublisher {
                 )))
             });
         let answers: Vec<Result<(), Unpublished>> = match answers.map_err(Arc::new) {
-            Ok(answers) => answers.into_iter().map(|answer| Ok(answer?)).collect(),
+            Ok(answers) => answers
+                .into_iter()
+                .map(|answer| answer.map_err(classify))
+                .collect(),
             Err(error) => envelopes
                 .iter()
                 .map(|_| Err(error.clone().into()))
@@ -118,6 +121,15 @@ impl Publisher for RedisPublisher {
             .into_iter()
             .map(|answer| answer.map_err(|why| why.at(stream)))
             .collect()
+    }
+}
+
+fn classify(error: RedisError) -> Unpublished {
+    match error.code() {
+        // The key holds something else than a stream.
+        Some("WRONGTYPE") => Unpublished::Unroutable,
+        Some("NOPERM" | "OOM") => Unpublished::Refused(error.to_string()),
+        _ => error.into(),
     }
 }
 

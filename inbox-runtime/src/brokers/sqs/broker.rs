@@ -93,6 +93,14 @@ impl Failure {
         is_denial(self.code.as_deref())
     }
 
+    /// Whether a message that was to be sent is too large for its queue, or has what SQS cannot carry.
+    pub(super) fn is_about_the_message(&self) -> bool {
+        matches!(
+            self.code.as_deref(),
+            Some("InvalidParameterValue" | "InvalidMessageContents")
+        )
+    }
+
     /// Whether the message was deleted or received again meanwhile. SQS also calls such a receipt an invalid parameter.
     pub(super) fn is_stale(&self) -> bool {
         let code = self.code.as_deref().unwrap_or_default();

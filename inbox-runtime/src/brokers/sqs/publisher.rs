@@ -10,10 +10,13 @@ use inbox_core::{Envelope, PublishError, Publisher};
 
 use super::broker::{BATCH, Sqs, answer, describe, is_fifo};
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, at_most};
 
 /// What every implementation of SQS takes in one request. A larger message goes alone, and fails alone.
 const BATCH_BYTES: usize = 256 * 1024;
+
+/// The largest message of SQS, with its attributes.
+const LARGEST: usize = 1024 * 1024;
 
 /// Requests at a time to a standard queue.
 const MOST_REQUESTS: usize = 8;
@@ -70,10 +73,20 @@ impl SqsPublisher {
         let confirm = |place: usize| match &sent {
             Ok(Ok(output)) => {
                 let done = output.successful.iter().map(|entry| entry.id());
-                Ok(answer(&place.to_string(), done, &output.failed)?)
+                answer(&place.to_string(), done, &output.failed).map_err(|failure| {
+                    match failure.is_about_the_message() {
+                        true => Unpublished::Invalid(failure.to_string()),
+                        false => failure.into(),
+                    }
+                })
             }
             Ok(Err(SdkError::ServiceError(error))) if error.err().is_queue_does_not_exist() => {
                 Err(Unpublished::Unroutable)
+            }
+            Ok(Err(error @ SdkError::ServiceError(answer)))
+                if answer.err().is_batch_request_too_long() =>
+            {
+                Err(Unpublished::Invalid(describe(error)))
             }
             Ok(Err(error)) => Err(describe(error).into()),
             Err(_) => Err(format!("there was no confirm within {limit:?}").into()),
@@ -91,11 +104,23 @@ struct Batch {
     bytes: usize,
 }
 
-fn add(batches: &mut Vec<Batch>, place: usize, entry: Entry) {
+/// The entry, and its size in bytes.
+fn checked_entry(
+    place: usize,
+    envelope: &Envelope,
+    is_fifo: bool,
+) -> Result<(Entry, usize), Unpublished> {
+    let entry = message::entry(place, envelope, is_fifo);
+    let entry = entry.map_err(|error| Unpublished::Invalid(error.to_string()))?;
     let attributes = entry.message_attributes.iter().flatten();
     let bytes = attributes.fold(entry.message_body.len(), |sum, (name, value)| {
         sum + name.len() + value.data_type.len() + message::bytes_of(value).len()
     });
+    at_most(bytes, LARGEST, "the limit of SQS")?;
+    Ok((entry, bytes))
+}
+
+fn add(batches: &mut Vec<Batch>, place: usize, (entry, bytes): (Entry, usize)) {
     let has_room =
         |last: &mut Batch| last.entries.len() < BATCH && last.bytes + bytes <= BATCH_BYTES;
     let mut batch = batches.pop_if(has_room).unwrap_or_default();
@@ -107,6 +132,11 @@ fn add(batches: &mut Vec<Batch>, place: usize, entry: Entry) {
 
 #[async_trait]
 impl Publisher for SqsPublisher {
+    fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let checked = checked_entry(0, envelope, is_fifo(destination));
+        checked.map(drop).map_err(|why| why.at(destination))
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let alone = std::slice::from_ref(envelope);
         let answers = self.publish_all(destination, alone).await;
@@ -121,7 +151,7 @@ impl Publisher for SqsPublisher {
         let is_fifo = is_fifo(destination);
         let (mut batches, mut answers) = (Vec::new(), Vec::new());
         for (place, envelope) in envelopes.iter().enumerate() {
-            let entry = message::entry(place, envelope, is_fifo).map_err(Unpublished::Failed);
+            let entry = checked_entry(place, envelope, is_fifo);
             answers.push(entry.map(|entry| add(&mut batches, place, entry)));
         }
         let requests = stream::iter(batches).map(|batch| self.send(destination, batch));

@@ -13,9 +13,6 @@ pub(super) fn handlers(
     database: &str,
 ) -> Vec<String> {
     let mut problems = Vec::new();
-    if specs.is_empty() {
-        problems.push("no handler is registered; add `.register(name::handler())`".to_owned());
-    }
     for spec in specs {
         let place = place(spec);
         if let Err(error) = ConsumerName::new(spec.consumer) {

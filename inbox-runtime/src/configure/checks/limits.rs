@@ -4,12 +4,6 @@ use std::time::Duration;
 
 use crate::model::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings, in_words, out_of_range};
 
-/// How many connections the runtime needs besides one per worker: start-up and maintenance.
-const MAINTENANCE_CONNECTIONS: usize = 1;
-
-/// And in stored mode: one stores, one leases.
-const STORED_CONNECTIONS: usize = 2;
-
 pub(super) fn times(settings: &Settings) -> Vec<String> {
     let (ms, minutes, hours) = (
         Duration::from_millis,
@@ -26,6 +20,7 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
             ms(0),
             LONGEST_RETENTION,
         ),
+        out_of_range("keep_sent", settings.keep_sent, ms(0), LONGEST_RETENTION),
         out_of_range("grace", settings.grace, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
         out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
@@ -38,8 +33,6 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
 pub(super) fn sizes(
     concurrency: usize,
     prefetch: usize,
-    pool: usize,
-    has_stored: bool,
     limit: Option<usize>,
     database: &str,
 ) -> Vec<String> {
@@ -61,22 +54,32 @@ pub(super) fn sizes(
             "concurrency({concurrency}): {database} writes one transaction at a time, so at most {limit} is of use"
         ));
     }
-    let (more, purpose) = if has_stored {
-        (
-            MAINTENANCE_CONNECTIONS + STORED_CONNECTIONS,
-            "storing, leases and maintenance",
-        )
-    } else {
-        (MAINTENANCE_CONNECTIONS, "maintenance")
-    };
-    let needed = concurrency.saturating_add(more);
-    if pool < needed {
-        problems.push(format!(
-            "the pool has at most {pool} connections, but {concurrency} workers and {more} for \
-             {purpose} need {needed}; raise `max_connections` or lower the concurrency"
-        ));
-    }
     problems
+}
+
+/// A pool that is too small for all who take connections from it.
+pub(super) fn connections(
+    pool: usize,
+    workers: usize,
+    has_stored: bool,
+    has_relay: bool,
+) -> Vec<String> {
+    let others = [
+        has_stored.then_some("storing"),
+        has_stored.then_some("leases"),
+        has_relay.then_some("the relay"),
+        Some("maintenance"),
+    ];
+    let others = Vec::from_iter(others.into_iter().flatten());
+    let needed = workers.saturating_add(others.len());
+    Vec::from_iter((pool < needed).then(|| {
+        format!(
+            "the pool has at most {pool} connections, but {workers} workers and {} for {} need {needed}; raise \
+             `max_connections` or lower the concurrency",
+            others.len(),
+            others.join(", ")
+        )
+    }))
 }
 
 /// How long claims are kept must make sense by itself.
@@ -124,7 +127,12 @@ mod tests {
 
     #[test]
     fn sizes_that_do_not_fit_are_named_with_both_values() {
-        let found = sizes(8, 4, 5, false, Some(1), "SQLite").join("\n");
+        let found = [
+            sizes(8, 4, Some(1), "SQLite"),
+            connections(5, 8, false, false),
+        ]
+        .concat()
+        .join("\n");
         for word in [
             "prefetch(4)",
             "concurrency(8)",
@@ -133,6 +141,8 @@ mod tests {
         ] {
             assert!(found.contains(word), "{word}: {found}");
         }
-        assert!(sizes(4, 8, 5, false, None, "PostgreSQL").is_empty());
+        assert!(sizes(4, 8, None, "PostgreSQL").is_empty());
+        assert!(connections(5, 4, false, false).is_empty());
+        assert!(connections(5, 4, false, true)[0].contains("the relay"));
     }
 }

@@ -27,12 +27,9 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         })
         .collect();
     let names: Vec<_> = facts.iter().map(|source| source.name.as_str()).collect();
-    let (concurrency, prefetch, pool) = (
-        config.concurrency(),
-        config.prefetch(),
-        Db::pool_size(&config.pool),
-    );
+    let concurrency = config.concurrency();
     [
+        missing(config),
         handlers::handlers(&specs, &names, Db::ISOLATION_LEVELS, Db::NAME),
         state(config),
         answers::problems(config),
@@ -48,11 +45,19 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         sources::id_spaces(&specs, &facts, &config.shared_id_spaces),
         limits::sizes(
             concurrency,
-            prefetch,
-            pool,
-            specs.iter().any(|spec| spec.is_stored()),
+            config.prefetch(),
             Db::MAX_CONCURRENCY,
             Db::NAME,
+        ),
+        limits::connections(
+            Db::pool_size(&config.pool),
+            if config.is_relay_alone() {
+                0
+            } else {
+                concurrency
+            },
+            specs.iter().any(|spec| spec.is_stored()),
+            !config.publishers.is_empty(),
         ),
         consumer_concurrency(config),
         settings.retry.problems(),
@@ -61,6 +66,22 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         contradictions(config, &specs),
     ]
     .concat()
+}
+
+fn missing<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
+    let mut problems = Vec::new();
+    if config.is_relay_alone() {
+        return problems;
+    }
+    if config.handlers.is_empty() {
+        problems.push("no handler is registered; add `.register(name::handler())`".to_owned());
+    }
+    // A process may do nothing but work on what others have stored.
+    let only_works = !config.handlers.is_empty() && config.specs().all(|spec| spec.is_stored());
+    if config.sources.is_empty() && !only_works {
+        problems.push("no source is given; add `.source(\"name\", ..)`".to_owned());
+    }
+    problems
 }
 
 fn state<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
@@ -133,6 +154,13 @@ fn contradictions<Db: InboxDatabase>(config: &Config<Db>, specs: &[HandlerSpec])
                 place(spec)
             ));
         }
+    }
+    if config.publishers.len() > 1 {
+        problems.push(
+            "`.relay(..)` was given more than once, and an outbox has one publisher; for several brokers, implement a \
+             `Publisher` that chooses by the destination"
+                .to_owned(),
+        );
     }
     if config.messages_per_transaction == Some(0) {
         problems.push(

@@ -18,11 +18,6 @@ pub(super) struct SourceFacts {
 
 pub(super) fn sources(sources: &[SourceFacts], specs: &[HandlerSpec]) -> Vec<String> {
     let mut problems = Vec::new();
-    // A process may do nothing but work on what others have stored.
-    let only_works = !specs.is_empty() && specs.iter().all(|spec| spec.is_stored());
-    if sources.is_empty() && !only_works {
-        problems.push("no source is given; add `.source(\"name\", ..)`".to_owned());
-    }
     let mut seen = BTreeSet::new();
     for source in sources {
         let name = &source.name;

@@ -23,7 +23,10 @@ pub(crate) async fn commit<Db: InboxDatabase>(
     look_ahead(worker, group);
     // No ack to a broker waits for a stored handler, which may be slow.
     let mode_of_next = worker.next.as_ref().map(|next| next.handler.spec.mode);
-    let is_durable = mode_of_next != Some(group.handler.spec.mode)
+    // What a relay has sent, no crash takes back. So it must see nothing that a crash could.
+    let has_published = session.has_published();
+    let is_durable = has_published
+        || mode_of_next != Some(group.handler.spec.mode)
         || !worker.unacked.may_defer_flush(group.members.len());
     let answered = {
         let (request, next) = (fence.request(is_durable), NextClaims::of(worker));
@@ -39,6 +42,9 @@ pub(crate) async fn commit<Db: InboxDatabase>(
         (CommitOutcome::Committed, next_answers) => {
             group.reach(worker.cx, Step::AfterCommit);
             done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
+            if has_published {
+                worker.cx.note_published();
+            }
             if is_durable {
                 worker.unacked.note_flushed();
             } else {

@@ -197,6 +197,10 @@ async fn call<Db: InboxDatabase>(
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
 ) -> Result<Option<Answer>, Unhandled> {
+    session.set_cause(match messages {
+        [one] if handler.spec.batch.is_none() => Some((one.id(), one.envelope())),
+        _ => None,
+    });
     // Set before the handler is dropped, so that a panic in that drop does not hide it.
     let mut interrupted = Ok(());
     let calling = async {

@@ -10,12 +10,12 @@ use inbox_core::{Aggregate, ErrorClass, InboxDatabase, Known, Session};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::line::{Arrival, Line, Place};
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
 use crate::model::{Context, Finished, Job, Retry, Status};
 use crate::observe::Step;
 use crate::process::recover::{other_payload, refuse};
 use crate::process::steps::settle;
-use crate::process::worker::{RELEASE_AFTER, Worker, infrastructure, not_stored, record};
+use crate::process::worker::{Worker, infrastructure, not_stored, record};
 use crate::wait::Taken;
 
 const STORING: &str = "storing the message";

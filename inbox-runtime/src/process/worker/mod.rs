@@ -13,5 +13,5 @@ pub(super) use report::{
     guarded, infrastructure, lease_lost, not_stored, record, report_collision, send_back,
     statement, storing,
 };
-pub(super) use state::{RELEASE_AFTER, Worker};
+pub(super) use state::Worker;
 pub(crate) use verdicts::hand_back;

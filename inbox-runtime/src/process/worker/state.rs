@@ -12,15 +12,12 @@ use inbox_core::{Claim, Claimed, Claims, ErrorClass, FailureText, InboxDatabase,
 use super::group::{Answers, Group};
 use super::report::infrastructure;
 use super::unacked::Unacked;
-use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::model::{Context, Job, Retry};
 use crate::wait::{Taken, backoff};
 
 /// After so long without work the session is cleaned up, so that the next message need not wait for that.
 const CLEAN_UP_AFTER: Duration = Duration::from_millis(1);
-
-/// After so long the connection returns to the pool. Preparing the next one takes longer than a message.
-pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
 
 /// How long either may take.
 const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
-//! Hears of messages that other processes have stored.
+//! Hears of messages that other processes have stored or published.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::InboxDatabase;
+use inbox_core::{Heard, InboxDatabase};
 
 use crate::model::Context;
 use crate::wait::backoff;
@@ -16,11 +16,13 @@ pub(crate) async fn listen<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
     let mut failures = 0_u32;
     while !cx.stop.is_cancelled() {
         let listening = Db::listen(&cx.pool, cx.layout.statements(), |heard| match heard {
-            Some(consumer) => cx.backlog.note_due(consumer),
+            Heard::Stored(consumer) => cx.backlog.note_due(consumer),
+            Heard::Published => cx.backlog.published.notify_one(),
             // A poll finds what came while nobody listened.
-            None => {
+            Heard::Listening => {
                 failures = 0;
                 cx.backlog.scheduled.notify_one();
+                cx.backlog.published.notify_one();
             }
         });
         if let Some(Ok(lost)) = cx

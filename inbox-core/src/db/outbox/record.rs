@@ -1,0 +1,99 @@
+//! Writes what became of the messages of a round.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::rows::OutboxRows;
+use super::take::Round;
+use crate::db::dialect::{Dialect, has_id};
+use crate::db::driver::Query;
+use crate::dead_letter::FailureText;
+
+/// What an attempt to send a message came to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fate {
+    /// The broker has confirmed it.
+    Sent,
+    /// It is tried again, and holds its key until then.
+    Retry {
+        /// What was answered.
+        failure: FailureText,
+        /// When.
+        after: Duration,
+        /// Whether the broker knew no place for it.
+        is_unroutable: bool,
+    },
+    /// It is set aside.
+    Dead {
+        /// Why.
+        failure: FailureText,
+        /// Whether the later messages of its key wait for it.
+        holds_key: bool,
+    },
+}
+
+impl Fate {
+    /// The assignments, and the value of `$1` in them.
+    fn changes<Db: Dialect>(&self) -> (String, Option<&FailureText>) {
+        const FAILED: &str = "attempts = attempts + 1, failure = $1";
+        let now = Db::CURRENT_TIME;
+        match self {
+            Self::Sent => (
+                format!(
+                    "status = 'sent', sent_at = {now}, held_key = NULL, next_attempt_at = NULL"
+                ),
+                None,
+            ),
+            Self::Retry {
+                failure,
+                after,
+                is_unroutable,
+            } => (
+                format!(
+                    "status = 'waiting', {FAILED}, held_key = ordering_key, next_attempt_at = {}, \
+                     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, {now}) END",
+                    Db::now_plus(&after.as_micros().to_string()),
+                ),
+                Some(failure),
+            ),
+            Self::Dead { failure, holds_key } => (
+                format!(
+                    "status = 'dead', {FAILED}, held_key = CASE WHEN {holds_key} THEN ordering_key END, \
+                     next_attempt_at = NULL, unroutable_since = NULL"
+                ),
+                Some(failure),
+            ),
+        }
+    }
+}
+
+impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
+    pub async fn record(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<bool> {
+        let mut alike = BTreeMap::<_, Vec<_>>::new();
+        for (row, fate) in fates {
+            alike.entry(fate).or_default().push(*row);
+        }
+        for (fate, rows) in alike {
+            let ((changes, failure), rows) = (fate.changes::<Db>(), has_id(rows));
+            let Some(failure) = failure else {
+                self.update(&changes, &rows).await?;
+                continue;
+            };
+            let update = format!(
+                "UPDATE {} SET {changes} WHERE {rows} AND sent_at IS NULL",
+                self.table
+            );
+            let update = Query::<Db>::new(update).text(failure.as_str()).uncached();
+            update.execute(self.conn).await?;
+        }
+        if !round.behind.is_empty() {
+            let lined_up = "status = 'waiting', held_key = ordering_key, next_attempt_at = NULL";
+            let rows = has_id(round.behind.iter().copied());
+            self.update(lined_up, &format!("{rows} AND sent_at IS NULL"))
+                .await?;
+        }
+        let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
+        self.advance(&keys).await
+    }
+}

@@ -1,0 +1,130 @@
+//! The outbox on one connection, and what its statements share.
+
+use std::fmt;
+
+use crate::db::dialect::{Dialect, has_id};
+use crate::db::driver::{Query, Row, changed};
+use crate::db::lock::lock;
+
+/// How many lines one statement reads. SQLite joins no more than 500 SELECTs.
+const LINES_AT_ONCE: usize = 64;
+
+/// Why a message is still in the outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OutboxState {
+    /// No relay has come to it yet.
+    Pending,
+    /// Its writer asked for a delay.
+    Delayed,
+    /// It waits for its next attempt, or behind a message of its key.
+    Waiting,
+    /// It was set aside, until an operator retries or discards it.
+    Dead,
+}
+
+impl OutboxState {
+    /// The condition for such rows, and their order, oldest first.
+    ///
+    /// A range, so that only the index on the status has that order: by the primary key all sent rows would come first.
+    pub(super) fn oldest_first(self, and: &str) -> String {
+        let status = match self {
+            Self::Pending => "pending",
+            Self::Delayed => "delayed",
+            Self::Waiting => "waiting",
+            Self::Dead => "dead",
+        };
+        format!(
+            "status BETWEEN '{status}' AND '{status}s' AND status <> 'sent' {and} ORDER BY status, id"
+        )
+    }
+}
+
+/// The outbox. Methods run in the open transaction unless they say otherwise.
+///
+/// # Errors
+///
+/// Every method fails with what the database answers.
+pub struct OutboxRows<'c, Db: Dialect> {
+    pub(super) conn: &'c mut Db::Connection,
+    statements: &'c Db::Statements,
+    pub(super) table: &'c str,
+}
+
+impl<'c, Db: Dialect> OutboxRows<'c, Db> {
+    /// The outbox on this connection.
+    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).outbox;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Takes the lock under which lines change. A relay holds it while it sends, so that no other sends the same.
+    pub async fn lock(&mut self) -> sqlx::Result<()> {
+        let table = &Db::table_names(self.statements).outbox_unqualified;
+        lock::<Db>(self.conn, self.statements, &format!("relay of {table}")).await
+    }
+
+    /// Reads the first rows of the lines of these keys, in the order of their ids, which must be the first column.
+    pub(super) async fn lines(
+        &mut self,
+        keys: &[&str],
+        columns: &str,
+        most_of_each: usize,
+    ) -> sqlx::Result<Vec<Row<Db>>> {
+        let mut rows = Vec::new();
+        for keys in keys.chunks(LINES_AT_ONCE) {
+            let line = |n| {
+                format!(
+                    "SELECT * FROM (SELECT {columns} FROM {} WHERE held_key = ${n} \
+                     ORDER BY id LIMIT {most_of_each}) AS line",
+                    self.table
+                )
+            };
+            let all = Vec::from_iter((1..=keys.len()).map(line)).join(" UNION ALL ");
+            let select = Query::<Db>::new(format!("{all} ORDER BY 1")).uncached();
+            let select = keys.iter().copied().fold(select, Query::id);
+            rows.extend(select.all(self.conn).await?);
+        }
+        Ok(rows)
+    }
+
+    /// Makes the first row of each of these lines due if nothing says when it is. Returns whether there was one.
+    pub(super) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
+        let columns = "id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END AS is_next";
+        let mut next = Vec::new();
+        for first in self.lines(keys, columns, 1).await? {
+            if first.flag(1)? {
+                next.push(first.integer(0)?);
+            }
+        }
+        let due = format!("next_attempt_at = {}", Db::CURRENT_TIME);
+        Ok(!next.is_empty() && self.update(&due, &has_id(next)).await? > 0)
+    }
+
+    /// Makes `changes` to the rows that meet `condition`, and returns how many they are.
+    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+        let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
+        changed::<Db>(self.conn, update).await
+    }
+}
+
+impl<Db: Dialect> fmt::Debug for OutboxRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("OutboxRows").field(&self.table).finish()
+    }
+}
+
+/// The condition for a row that is delayed or has failed, and whose time has come.
+pub(super) fn is_due<Db: Dialect>() -> String {
+    Db::has_come("next_attempt_at", Db::CURRENT_TIME)
+}
+
+/// The microseconds since a time.
+pub(super) fn age<Db: Dialect>(time: &str) -> String {
+    let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
+    format!("({now}) - ({then})")
+}

@@ -1,0 +1,125 @@
+//! What a transaction knows for the messages that it publishes: where they are written, and what has caused them.
+
+use std::sync::Arc;
+
+use crate::broker::Publisher;
+use crate::db::Dialect;
+use crate::db::outbox::write::OutboxName;
+use crate::message::{Envelope, MAX_ID_BYTES, MessageId};
+use crate::tables::Tables;
+
+/// The header with the id of the message whose handler published this one.
+pub const CAUSATION_ID: &str = "causation-id";
+
+/// The headers of W3C Trace Context.
+const TRACE: [&str; 2] = ["traceparent", "tracestate"];
+
+/// An outbox, and what is known of the way from there.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) outbox: OutboxName,
+    /// That of the relay in this process.
+    pub(crate) publisher: Option<Arc<dyn Publisher>>,
+    pub(crate) notifies: bool,
+    pub(crate) largest_payload: u64,
+}
+
+impl Target {
+    pub(crate) const fn new(outbox: OutboxName) -> Self {
+        Self {
+            outbox,
+            publisher: None,
+            notifies: false,
+            largest_payload: u64::MAX,
+        }
+    }
+
+    pub(crate) fn of<Db: Dialect>(tables: &Tables) -> Self {
+        Self::new(OutboxName::configured::<Db>(tables))
+    }
+}
+
+/// What a message passes on to those that its handler publishes.
+pub(crate) struct Cause {
+    id: MessageId,
+    correlation_id: Option<String>,
+    trace: [Option<String>; TRACE.len()],
+}
+
+impl Cause {
+    pub(crate) fn new(id: &MessageId, envelope: &Envelope) -> Self {
+        let correlation_id = envelope.correlation_id.as_deref();
+        Self {
+            id: id.clone(),
+            correlation_id: correlation_id.and_then(portable),
+            trace: TRACE.map(|name| envelope.headers.get_str(name).and_then(portable)),
+        }
+    }
+
+    /// Fills in what the handler has not set itself.
+    pub(crate) fn pass_on(&self, envelope: &mut Envelope) {
+        let id = portable(self.id.as_str());
+        let correlation_id = || self.correlation_id.clone().or_else(|| id.clone());
+        envelope.correlation_id = envelope.correlation_id.take().or_else(correlation_id);
+        let headers = &mut envelope.headers;
+        if let (None, Some(id)) = (headers.get(CAUSATION_ID), id) {
+            headers.push(CAUSATION_ID, id);
+        }
+        // A state belongs to its parent.
+        if TRACE.iter().all(|name| headers.get(name).is_none()) {
+            for (name, value) in TRACE.into_iter().zip(self.trace.clone()) {
+                if let Some(value) = value {
+                    headers.push(name, value);
+                }
+            }
+        }
+    }
+}
+
+/// The text, if every broker can carry it. What a producer wrote must not make our own message fail.
+fn portable(text: &str) -> Option<String> {
+    let is_plain = text.trim() == text && !text.contains(char::is_control);
+    (is_plain && (1..=MAX_ID_BYTES).contains(&text.len())).then(|| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passed_on(id: &str, cause: &Envelope, mut effect: Envelope) -> Envelope {
+        Cause::new(&MessageId::new(id).unwrap(), cause).pass_on(&mut effect);
+        effect
+    }
+
+    #[test]
+    fn what_the_handler_has_set_stays() {
+        let cause = Envelope::new("")
+            .correlation_id("c")
+            .header("traceparent", "theirs");
+        let own = Envelope::new("")
+            .correlation_id("own")
+            .header("Traceparent", "own")
+            .header(CAUSATION_ID, "own");
+        assert_eq!(
+            passed_on("m", &cause.header("tracestate", "a=b"), own.clone()),
+            own
+        );
+    }
+
+    #[test]
+    fn what_some_broker_cannot_carry_is_not_passed_on() {
+        for odd in ["a\nb", " a", &"a".repeat(256)] {
+            let cause = Envelope::new("")
+                .correlation_id(odd)
+                .header("traceparent", odd.to_owned());
+            let plain = Envelope::new("")
+                .correlation_id("m")
+                .header(CAUSATION_ID, "m");
+            assert_eq!(passed_on("m", &cause, Envelope::new("")), plain);
+        }
+        assert_eq!(
+            passed_on("a\nb", &Envelope::new(""), Envelope::new("")),
+            Envelope::new("")
+        );
+    }
+}

@@ -1,0 +1,7 @@
+//! From the outbox to the broker: take, send, record. The rules of order are in the core's `db/outbox`.
+
+mod pace;
+mod send;
+mod task;
+
+pub(crate) use task::Relay;

@@ -1,0 +1,72 @@
+//! When the relay looks at the outbox next, and how long it lets messages gather.
+
+use std::time::{Duration, Instant};
+
+const SHORTEST_WAIT: Duration = Duration::from_millis(1);
+
+/// What a busy relay adds to the way of a message, at most.
+const LONGEST_LINGER: Duration = Duration::from_millis(50);
+
+pub(super) struct Pace {
+    poll_interval: Duration,
+    look_at: Instant,
+    /// When a transaction of the application last wrote to the outbox.
+    written_at: Option<Instant>,
+}
+
+impl Pace {
+    pub(super) const fn new(poll_interval: Duration, now: Instant) -> Self {
+        Self {
+            poll_interval,
+            look_at: now,
+            written_at: None,
+        }
+    }
+
+    pub(super) const fn look_at(&self) -> Instant {
+        self.look_at
+    }
+
+    pub(super) fn look_by(&mut self, moment: Instant) {
+        self.look_at = self.look_at.min(moment);
+    }
+
+    /// Nobody tells us when that transaction commits. So the looks come soon, and then ever less often.
+    pub(super) fn note_write(&mut self, now: Instant) {
+        self.written_at = Some(now);
+        self.look_by(now + SHORTEST_WAIT);
+    }
+
+    pub(super) fn note_look(&mut self, now: Instant) {
+        let since_write = self.written_at.map_or(Duration::MAX, |at| now - at);
+        self.look_at = now + since_write.max(SHORTEST_WAIT).min(self.poll_interval);
+    }
+}
+
+/// The pause after a round that has emptied the outbox: none after one message, longer the more came together. A round
+/// costs about as much as twenty messages in it, which handlers would pay for under load.
+pub(super) fn linger(messages: usize) -> Duration {
+    let others = u32::try_from(messages.saturating_sub(1)).unwrap_or(u32::MAX);
+    (2 * SHORTEST_WAIT)
+        .saturating_mul(others)
+        .min(LONGEST_LINGER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn looks_after_a_write_come_ever_less_often_until_they_are_polls() {
+        let start = Instant::now();
+        let mut pace = Pace::new(Duration::from_millis(20), start);
+        pace.note_look(start);
+        pace.note_write(start);
+        let looks = (0..8).map(|_| {
+            let now = pace.look_at();
+            pace.note_look(now);
+            (now - start).as_millis()
+        });
+        assert_eq!(Vec::from_iter(looks), [1, 2, 4, 8, 16, 32, 52, 72]);
+    }
+}

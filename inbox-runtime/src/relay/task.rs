@@ -1,0 +1,334 @@
+//! The relay's task. Every process may have one; they take turns under a lock, a round each.
+//!
+//! It may be dropped, and its process may die, at any await: what was sent and not recorded is sent again, with its id.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{
+    ErrorClass, FailureText, Fate, InboxDatabase, Isolation, OutboxRows, PublishError, Publisher,
+    Round, Session, Tables, TransactionOptions, application_writes,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::pace::{Pace, linger};
+use super::send::{Tried, WAVE_LIMIT, fate, send};
+use crate::connection::{ClosedUnlessDone, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::model::Context;
+use crate::observe::{Clock, RelayWatch, Step};
+use crate::wait::backoff;
+
+/// How long a round waits for that of another relay before it asks again.
+const LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a shutdown waits for the last messages to go out. The next start sends the rest.
+const FAREWELL: Duration = Duration::from_secs(5);
+
+/// So many polls apart the outbox is measured.
+const POLLS_PER_MEASURE: u32 = 5;
+
+pub(crate) struct Relay<Db: InboxDatabase> {
+    cx: Arc<Context<Db>>,
+    publisher: Arc<dyn Publisher>,
+    watch: Arc<RelayWatch>,
+    writes: watch::Receiver<()>,
+    begin: Arc<str>,
+    /// Kept between rounds that follow each other closely.
+    session: Option<Session<Db>>,
+    release_at: Option<Instant>,
+    pace: Pace,
+    measure_at: Instant,
+    /// How often the clock had jumped when dates were last corrected.
+    redated: Option<u64>,
+    has_pending: bool,
+    has_due: bool,
+    /// Rounds in a row that could not reach the broker.
+    outages: u32,
+}
+
+impl<Db: InboxDatabase> Relay<Db> {
+    pub(crate) fn new(
+        cx: Arc<Context<Db>>,
+        tables: &Tables,
+        publisher: Arc<dyn Publisher>,
+        watch: Arc<RelayWatch>,
+    ) -> Self {
+        let begin = cx.layout.begin_text(&TransactionOptions {
+            isolation: Isolation::ReadCommitted,
+            claim_timeout: LOCK_WAIT,
+            // A relay that is frozen keeps the lock for so long.
+            idle_limit: WAVE_LIMIT + STATEMENT_LIMIT,
+        });
+        // The statistics of a queue are always stale.
+        let begin = [&[&*begin], Db::BY_INDEX].concat().join("; ");
+        Self {
+            pace: Pace::new(cx.settings.poll_interval, Instant::now()),
+            cx,
+            publisher,
+            watch,
+            writes: application_writes(tables),
+            begin: begin.into(),
+            session: None,
+            release_at: None,
+            measure_at: Instant::now(),
+            redated: None,
+            has_pending: false,
+            has_due: false,
+            outages: 0,
+        }
+    }
+
+    /// Runs until the last handler has ended, and sends what that has left.
+    pub(crate) async fn run(mut self, handlers_ended: CancellationToken) {
+        let cut_off = self.cx.cut_off.clone();
+        let farewell = async {
+            handlers_ended.cancelled().await;
+            tokio::time::sleep(FAREWELL).await;
+        };
+        tokio::select! {
+            () = self.serve(&handlers_ended) => {}
+            () = farewell => {}
+            () = cut_off.cancelled() => {}
+        }
+    }
+
+    async fn serve(&mut self, ended: &CancellationToken) {
+        let mut failures = 0;
+        while !ended.is_cancelled() {
+            let pause = self.try_work(&mut failures).await;
+            if !pause.is_zero() {
+                ended.run_until_cancelled(tokio::time::sleep(pause)).await;
+            }
+            ended.run_until_cancelled(self.wait_for_work()).await;
+        }
+        self.pace.look_by(Instant::now());
+        while failures == 0 && self.outages == 0 {
+            self.try_work(&mut failures).await;
+            if !self.has_pending {
+                break;
+            }
+        }
+        self.rest().await;
+    }
+
+    async fn wait_for_work(&mut self) {
+        let idle_at = Instant::now() + RELEASE_AFTER;
+        let release_at = self.release_at.map_or(idle_at, |at| at.min(idle_at));
+        loop {
+            if release_at <= Instant::now() {
+                self.rest().await;
+            }
+            if self.has_pending || self.has_due {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = self.cx.backlog.published.notified() => self.has_pending = true,
+                () = tokio::time::sleep_until(self.pace.look_at().into()) => return,
+                Ok(()) = self.writes.changed() => self.pace.note_write(Instant::now()),
+                () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
+            }
+        }
+    }
+
+    async fn rest(&mut self) {
+        if let Some(session) = self.session.take() {
+            let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
+        }
+    }
+
+    /// Returns how long to pause.
+    async fn try_work(&mut self, failures: &mut u32) -> Duration {
+        let error = match self.work().await {
+            Ok(pause) => {
+                *failures = 0;
+                return pause;
+            }
+            Err(error) => error,
+        };
+        let (what, text) = (
+            "the outbox cannot be relayed",
+            FailureText::of_error(&error),
+        );
+        match Db::classify(&error) {
+            ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
+            ErrorClass::Outage | ErrorClass::Connection => {
+                self.cx.monitor.database().note_down(&error);
+                tracing::warn!(error = text.as_str(), "{what}; trying again");
+            }
+            _ => self.cx.monitor.report_fault(what, text.as_str()),
+        }
+        *failures = failures.saturating_add(1);
+        self.pace.look_by(Instant::now());
+        backoff::reconnect(*failures)
+    }
+
+    async fn work(&mut self) -> sqlx::Result<Duration> {
+        if self.pace.look_at() <= Instant::now() {
+            limited(STATEMENT_LIMIT, "the look at the outbox", self.look()).await?;
+        }
+        if self.has_pending || self.has_due {
+            return self.round().await;
+        }
+        Ok(Duration::ZERO)
+    }
+
+    /// With nothing to do that is one statement, which locks nothing.
+    async fn look(&mut self) -> sqlx::Result<()> {
+        let cx = Arc::clone(&self.cx);
+        self.pace.note_look(Instant::now());
+        let mut conn = ClosedUnlessDone::new(cx.pool.acquire().await?);
+        let mut rows = OutboxRows::<Db>::new(&mut conn.conn, cx.layout.statements());
+        let look = rows.look().await?;
+        cx.clock.note(look.now);
+        cx.monitor.database().note_up();
+        self.has_pending |= look.has_pending;
+        self.has_due |= look.has_due;
+        if self.measure_at <= Instant::now() {
+            self.watch.note_size(rows.size().await?);
+            self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
+        }
+        let jumps = Some(cx.clock.jumps());
+        if self.redated != jumps && !rows.redate(Clock::TOLERANCE).await? {
+            self.redated = jumps;
+        }
+        conn.done();
+        Ok(())
+    }
+
+    /// Take, send, record. Returns how long to pause.
+    async fn round(&mut self) -> sqlx::Result<Duration> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => self.open().await?,
+        };
+        let round = match limited(
+            STATEMENT_LIMIT,
+            "reading the outbox",
+            self.take(&mut session),
+        )
+        .await
+        {
+            // Another relay is at work, and may not have seen the latest messages.
+            Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+                limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+                self.session = Some(session);
+                return Ok(backoff::conflict(1));
+            }
+            round => round?,
+        };
+        let tried = send(&*self.publisher, &round.messages).await;
+        let policy = &self.cx.settings.relay;
+        let fates = Vec::from_iter(tried.iter().map(|tried| (tried.0.row, fate(tried, policy))));
+        let is_out = self.report(&tried, &fates);
+        let has_advanced = self.record(&mut session, &round, &fates).await?;
+        self.session = Some(session);
+
+        let has_more = round.is_full || tried.len() < round.messages.len();
+        self.has_pending = has_more;
+        self.has_due = has_advanced || (self.has_due && has_more);
+        let has_sent = fates.iter().any(|(_, fate)| *fate == Fate::Sent);
+        Ok(match () {
+            () if is_out => backoff::reconnect(self.outages),
+            () if has_more && (has_sent || tried.is_empty()) => Duration::ZERO,
+            () => linger(tried.len()),
+        })
+    }
+
+    async fn open(&mut self) -> sqlx::Result<Session<Db>> {
+        self.release_at = release_at(&self.cx.pool);
+        let opening = Session::open(&self.cx.pool, Arc::clone(&self.cx.layout));
+        limited(
+            STATEMENT_LIMIT,
+            "taking a connection from the pool",
+            opening,
+        )
+        .await
+    }
+
+    /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
+    const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
+
+    async fn take(&self, session: &mut Session<Db>) -> sqlx::Result<Round> {
+        if Self::LOCKS_WHILE_SENDING {
+            session.begin(&self.begin).await?;
+            session.outbox().lock().await?;
+        }
+        session.outbox().take(self.has_due).await
+    }
+
+    /// Ends the round. Returns whether rows have become due by it.
+    async fn record(
+        &self,
+        session: &mut Session<Db>,
+        round: &Round,
+        fates: &[(i64, Fate)],
+    ) -> sqlx::Result<bool> {
+        let _turn = self.cx.turn_to_write().await;
+        let recording = async {
+            let mut has_advanced = false;
+            if round.is_empty() {
+                session.roll_back().await?;
+            } else {
+                if !Self::LOCKS_WHILE_SENDING {
+                    session.begin(&self.cx.begin).await?;
+                }
+                has_advanced = session.outbox().record(round, fates).await?;
+                session.commit().await?;
+            }
+            session.clean_up().await?;
+            Ok(has_advanced)
+        };
+        limited(
+            self.cx.settings.commit_timeout + STATEMENT_LIMIT,
+            "recording what was sent",
+            recording,
+        )
+        .await
+    }
+
+    /// Counts and logs. Returns whether the round could not reach the broker.
+    fn report(&mut self, tried: &[Tried<'_>], fates: &[(i64, Fate)]) -> bool {
+        let (mut sent, mut retried) = (0, Vec::new());
+        for ((message, answer), (_, fate)) in tried.iter().zip(fates) {
+            let envelope = message.envelope.as_ref().ok();
+            let message_id = envelope.and_then(|envelope| envelope.id.as_deref());
+            match (answer, fate) {
+                (Ok(()), _) => {
+                    sent += 1;
+                    self.cx
+                        .hook
+                        .reach(Step::AfterPublish, message_id.unwrap_or_default());
+                }
+                (_, Fate::Dead { failure, holds_key }) => tracing::error!(
+                    outbox_id = message.row,
+                    message_id,
+                    failure = failure.as_str(),
+                    holds_its_key = *holds_key && message.key.is_some(),
+                    "a message of the outbox was set aside; retry or discard it"
+                ),
+                (Err(error), _) => retried.push(error),
+            }
+        }
+        if let Some(first) = retried.first() {
+            tracing::warn!(
+                messages = retried.len(),
+                error = FailureText::of_error(*first).as_str(),
+                "messages of the outbox were not published; they are tried again"
+            );
+        }
+        self.watch.count(sent, tried.len() - sent);
+        let is_outage = |error: &&PublishError| matches!(error, PublishError::Failed { .. });
+        if let Some(error) = retried.into_iter().find(is_outage).filter(|_| sent == 0) {
+            self.outages = self.outages.saturating_add(1);
+            self.watch.broker.note_down(error);
+            return true;
+        }
+        if !tried.is_empty() {
+            self.outages = 0;
+            self.watch.broker.note_up();
+        }
+        false
+    }
+}
