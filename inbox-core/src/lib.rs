@@ -42,20 +42,22 @@ pub use db::{
     InboxDatabase, Inspection, Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, Look,
     MigrationError, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Poll, PurgeBatch,
     PurgePosition, Purged, Received, ReplayRecord, ReplayRequest, Requisites, Retention, Round,
-    RowKey, Scan, Selection, Severity, StoppedAggregate, StoredContent, StoredRows,
-    TransactionOptions, Turn, Unsent, WaitingMessage,
+    RowKey, Scan, Selection, Severity, StepAnswer, StepLease, StepRows, StepState,
+    StoppedAggregate, StoredContent, StoredRows, TransactionOptions, Turn, Unsent, WaitingMessage,
 };
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
 };
 pub use error::{BoxError, HandlerError};
+#[doc(hidden)]
+pub use handler::StepRequest;
 pub use handler::{
     Attempt, Batch, BatchLimits, Batched, CallError, DecodeError, ExtractError, FromBatch,
     FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
-    HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Message, Messages, Mode, OnDeadLetter,
-    Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap,
-    StateRequirement,
+    HandlerSteps, HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Message, Messages, Mode,
+    OnDeadLetter, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State,
+    StateMap, StateRequirement, Steps, StepsTx,
 };
 pub use message::{
     Answer, CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom,

@@ -12,7 +12,7 @@ use crate::db::driver::check_depth;
 use crate::db::outbox::write::OutboxName;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, StoredRows,
+    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, StepRows, StoredRows,
     TransactionOptions, answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
@@ -432,6 +432,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// The outbox, in the open transaction.
     pub fn outbox(&mut self) -> OutboxRows<'_, Db> {
         OutboxRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// The steps of a message, in the open transaction.
+    pub fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
+        StepRows::new(self.tx.conn(), &self.layout.statements, key)
     }
 
     /// Leases the messages that have been due longest, in a transaction of its own.

@@ -23,6 +23,7 @@ pub struct Tables {
     locks: String,
     replays: String,
     outbox: String,
+    steps: String,
     migrations: String,
 }
 
@@ -37,6 +38,7 @@ impl Default for Tables {
             locks: "inbox_locks".to_owned(),
             replays: "inbox_replays".to_owned(),
             outbox: "inbox_outbox".to_owned(),
+            steps: "inbox_steps".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -102,6 +104,13 @@ impl Tables {
         self
     }
 
+    /// Names the table with the answers of steps (default `inbox_steps`).
+    #[must_use]
+    pub fn steps(mut self, name: impl Into<String>) -> Self {
+        self.steps = name.into();
+        self
+    }
+
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -157,6 +166,12 @@ impl Tables {
         &self.outbox
     }
 
+    /// The name of the table of steps.
+    #[must_use]
+    pub fn steps_name(&self) -> &str {
+        &self.steps
+    }
+
     /// The name of the ledger of migrations.
     #[must_use]
     pub fn migrations_name(&self) -> &str {
@@ -201,7 +216,7 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 8] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 9] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -210,6 +225,7 @@ impl Tables {
             ("table of locks", self.locks.as_str()),
             ("table of replays", self.replays.as_str()),
             ("outbox", self.outbox.as_str()),
+            ("table of steps", self.steps.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

@@ -95,12 +95,12 @@ pub use inbox_core::{
     Answer, Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CAUSATION_ID, CallError,
     Capabilities, ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError,
     FromBatch, FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn,
-    HandlerOutcome, HandlerSpec, HandlerTx, Headers, IdFrom, IdSource, IdempotencyKey,
-    InboxDatabase, Incoming, InvalidTime, Isolation, Learned, Message, MessageId, Messages,
-    MigrationError, Mode, Needs, NotBefore, OnDeadLetter, OrderBy, Peer, Publish, PublishError,
-    Publisher, Publishing, Reply, Requirements, Reservation, RetryDelays, SameDatabase, Savepoint,
-    Settle, SettleError, SettleToken, SharedState, SingleMessage, Source, SourceError, State,
-    StateMap, Tables, Tx, UnreadablePayload, Verdict,
+    HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Headers, IdFrom, IdSource,
+    IdempotencyKey, InboxDatabase, Incoming, InvalidTime, Isolation, Learned, Message, MessageId,
+    Messages, MigrationError, Mode, Needs, NotBefore, OnDeadLetter, OrderBy, Peer, Publish,
+    PublishError, Publisher, Publishing, Reply, Requirements, Reservation, RetryDelays,
+    SameDatabase, Savepoint, Settle, SettleError, SettleToken, SharedState, SingleMessage, Source,
+    SourceError, State, StateMap, Steps, StepsTx, Tables, Tx, UnreadablePayload, Verdict,
 };
 
 #[doc(inline)]

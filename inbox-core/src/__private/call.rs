@@ -17,12 +17,12 @@ macro_rules! begins {
     ($($name:ident, $batch:ident($($extractor:ident: $Extractor:ident),*);)*) => {$(
         /// Decodes the message, makes the extractors in their order and calls the handler. The first error ends it.
         #[allow(clippy::too_many_arguments)]
-        pub fn $name<'a, Transaction: ?Sized, Message, $($Extractor,)* Running>(
+        pub fn $name<Transaction, Message, $($Extractor,)* Running>(
             incoming: &[Incoming<'_>],
-            tx: &'a mut Transaction,
+            tx: Transaction,
             decode: fn(&Incoming<'_>) -> Result<Message, DecodeError>,
             $($extractor: fn(&Incoming<'_>) -> Result<$Extractor, ExtractError>,)*
-            handler: impl FnOnce(Message, &'a mut Transaction, $($Extractor),*) -> Running,
+            handler: impl FnOnce(Message, Transaction, $($Extractor),*) -> Running,
         ) -> Result<Running, CallError> {
             let single = single(incoming)?;
             let message = decode(single)?;

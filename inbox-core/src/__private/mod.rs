@@ -8,8 +8,8 @@ pub use call::*;
 pub use crate::db::{InboxDatabase, Isolation};
 pub use crate::handler::{
     BatchLimits, CallError, FromBatch, FromDelivery, HandlerFn, HandlerOutcome, HandlerSpec,
-    HandlerTx, Incoming, Message, Messages, Mode, OnDeadLetter, Rejected, Requirements,
-    RetryDelays, SingleMessage,
+    HandlerSteps, HandlerTx, Incoming, Message, Messages, Mode, OnDeadLetter, Rejected,
+    Requirements, RetryDelays, SingleMessage,
 };
 pub use crate::message::{IdFrom, NotBefore, OrderBy};
 pub use crate::tx::Tx;

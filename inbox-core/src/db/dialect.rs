@@ -78,6 +78,7 @@ pub struct TableNames {
     pub(super) locks: String,
     pub(super) replays: String,
     pub(super) outbox: String,
+    pub(super) steps: String,
     /// Plain names, as values.
     pub(super) messages_unqualified: String,
     pub(super) outbox_unqualified: String,
@@ -94,6 +95,7 @@ impl TableNames {
             locks: qualified(tables.locks_name()),
             replays: qualified(tables.replays_name()),
             outbox: qualified(tables.outbox_name()),
+            steps: qualified(tables.steps_name()),
             messages_unqualified: tables.messages_name().to_owned(),
             outbox_unqualified: tables.outbox_name().to_owned(),
         }

@@ -7,8 +7,8 @@ use super::dialect::{Dialect, as_configured};
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 7] = [
-    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox",
+const MIGRATIONS: [&str; 8] = [
+    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox", "steps",
 ];
 
 /// The SQL files of one database.

@@ -13,6 +13,7 @@
 //! | `attempts`, `dead_letters` | failures: count, give up |
 //! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
 //! | `outbox/` | messages to publish: write, take, record, look at |
+//! | `steps` | the answers of calls to outside services |
 //! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
 //! | `errors` | what an error code means |
@@ -48,6 +49,7 @@ mod schema;
 mod session;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+mod steps;
 mod stored;
 mod time;
 
@@ -64,6 +66,7 @@ pub use migrate::MigrationError;
 pub use outbox::{Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, Unsent};
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
+pub use steps::{StepAnswer, StepLease, StepRows, StepState};
 pub use stored::{
     Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Poll, Received,
     ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,

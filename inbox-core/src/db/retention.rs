@@ -65,6 +65,8 @@ pub enum Expiring {
     Stored,
     /// Messages of the outbox, by the time at which they were sent.
     Sent,
+    /// The answers of steps, by the time at which they were stored.
+    Steps,
 }
 
 impl Expiring {
@@ -75,6 +77,7 @@ impl Expiring {
             Self::Attempts => (&tables.attempts, "last_failed_at"),
             Self::Stored => (&tables.messages, "done_at"),
             Self::Sent => (&tables.outbox, "sent_at"),
+            Self::Steps => (&tables.steps, "written_at"),
         }
     }
 
@@ -82,6 +85,7 @@ impl Expiring {
     pub(super) const fn key(self) -> &'static [&'static str] {
         match self {
             Self::Sent => &["id"],
+            Self::Steps => &["message_id", "consumer_name", "step"],
             _ => &["message_id", "consumer_name"],
         }
     }

@@ -102,7 +102,8 @@ impl FromDelivery for Attempt {
 /// over restarts too, and different for any other consumer or message.
 ///
 /// What a handler does outside its transaction is not rolled back with it; a service that takes an
-/// idempotency key can still do it once.
+/// idempotency key can still do it once. With [`Steps`](crate::Steps) the answer is remembered too, and no
+/// transaction waits for the call.
 ///
 /// A replay has the same key as the first run, so a service that still remembers it does not act again.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

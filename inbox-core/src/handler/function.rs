@@ -5,9 +5,10 @@ use std::future::Future;
 use std::pin::Pin;
 
 use super::incoming::Incoming;
-use super::outcome::CallError;
+use super::outcome::{CallError, ExtractError};
 use super::spec::HandlerSpec;
 use super::state::Requirements;
+use super::steps::Steps;
 use crate::db::InboxDatabase;
 use crate::message::Answer;
 use crate::tx::Tx;
@@ -40,6 +41,21 @@ pub trait Handler: Send + Sync + 'static {
         incoming: &'a [Incoming<'_>],
         tx: &'a mut Tx<Self::Db>,
     ) -> HandlerFuture<'a>;
+
+    /// Takes the place of [`call`](Self::call) for a handler that [has steps](HandlerSpec::has_steps).
+    fn call_with_steps(
+        &self,
+        incoming: &[Incoming<'_>],
+        steps: Steps<Self::Db>,
+    ) -> HandlerFuture<'static> {
+        let _ = (incoming, steps);
+        unfit("the handler takes no steps")
+    }
+}
+
+/// The future of a call that cannot be made.
+pub(super) fn unfit(why: &'static str) -> HandlerFuture<'static> {
+    Box::pin(std::future::ready(Err(ExtractError::new(why).into())))
 }
 
 /// What `name::handler()` returns: the function, and what its attribute said.
@@ -71,11 +87,19 @@ pub trait Handler: Send + Sync + 'static {
 pub struct HandlerFn<Db: InboxDatabase> {
     spec: HandlerSpec,
     requirements: &'static [fn(&mut Requirements)],
-    call: CallFn<Tx<Db>>,
+    call: Call<Db>,
+}
+
+enum Call<Db: InboxDatabase> {
+    InTx(CallFn<Tx<Db>>),
+    WithSteps(StepsFn<Steps<Db>>),
 }
 
 /// Decodes, extracts and runs a function that takes `&mut T`.
 type CallFn<T> = for<'a> fn(&'a [Incoming<'_>], &'a mut T) -> HandlerFuture<'a>;
+
+/// The same for one that takes `T`.
+type StepsFn<T> = fn(&[Incoming<'_>], T) -> HandlerFuture<'static>;
 
 #[diagnostic::do_not_recommend]
 impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
@@ -92,7 +116,21 @@ impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
     }
 
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        (self.call)(incoming, tx)
+        match self.call {
+            Call::InTx(call) => call(incoming, tx),
+            Call::WithSteps(_) => unfit("the handler takes steps, and was given a transaction"),
+        }
+    }
+
+    fn call_with_steps(
+        &self,
+        incoming: &[Incoming<'_>],
+        steps: Steps<Db>,
+    ) -> HandlerFuture<'static> {
+        match self.call {
+            Call::WithSteps(call) => call(incoming, steps),
+            Call::InTx(_) => unfit("the handler takes no steps"),
+        }
     }
 }
 
@@ -124,7 +162,7 @@ pub trait HandlerTx: Sized + Sealed {
     ) -> HandlerFn<Self::Db>;
 }
 
-/// Not exported, so that only [`Tx`] is a [`HandlerTx`].
+/// Not exported, so that only [`Tx`] is a [`HandlerTx`], and only [`Steps`] a [`HandlerSteps`].
 pub trait Sealed {}
 
 impl<Db: InboxDatabase> Sealed for Tx<Db> {}
@@ -140,7 +178,45 @@ impl<Db: InboxDatabase> HandlerTx for Tx<Db> {
         HandlerFn {
             spec,
             requirements,
-            call,
+            call: Call::InTx(call),
+        }
+    }
+}
+
+/// The type of a handler's second parameter, where it is passed by value.
+#[diagnostic::on_unimplemented(
+    message = "the second parameter of an inbox handler must be `&mut Tx<DB>` or `Steps<DB>`, found `{Self}`",
+    label = "not the steps of the inbox",
+    note = "write `Steps<Postgres>`, `Steps<MySql>` or `Steps<Sqlite>`, with `Steps` from this framework"
+)]
+pub trait HandlerSteps: Sized + Sealed {
+    /// The database.
+    type Db: InboxDatabase;
+
+    /// The handler that takes these steps. The generated code asks for the type by it.
+    #[doc(hidden)]
+    fn handler(
+        spec: HandlerSpec,
+        requirements: &'static [fn(&mut Requirements)],
+        call: StepsFn<Self>,
+    ) -> HandlerFn<Self::Db>;
+}
+
+impl<Db: InboxDatabase> Sealed for Steps<Db> {}
+
+impl<Db: InboxDatabase> HandlerSteps for Steps<Db> {
+    type Db = Db;
+
+    fn handler(
+        mut spec: HandlerSpec,
+        requirements: &'static [fn(&mut Requirements)],
+        call: StepsFn<Self>,
+    ) -> HandlerFn<Db> {
+        spec.has_steps = true;
+        HandlerFn {
+            spec,
+            requirements,
+            call: Call::WithSteps(call),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The bounds of `register`, which give clear compile errors for anything but a handler on the right database.
 
-use super::function::{Handler, HandlerFuture};
+use super::function::{Handler, HandlerFuture, unfit};
 use super::incoming::Incoming;
-use super::outcome::ExtractError;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
+use super::steps::Steps;
 use crate::db::InboxDatabase;
 use crate::tx::Tx;
 
@@ -23,6 +23,13 @@ pub trait HandlerOn<Db: InboxDatabase>: Send + Sync + 'static {
 
     /// [`Handler::call`], in a transaction of the inbox.
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a>;
+
+    /// [`Handler::call_with_steps`], with steps of the inbox.
+    fn call_with_steps(
+        &self,
+        incoming: &[Incoming<'_>],
+        steps: Steps<Db>,
+    ) -> HandlerFuture<'static>;
 }
 
 impl<H, Db> HandlerOn<Db> for H
@@ -41,6 +48,14 @@ where
 
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         Handler::call(self, incoming, H::Db::same(tx))
+    }
+
+    fn call_with_steps(
+        &self,
+        incoming: &[Incoming<'_>],
+        steps: Steps<Db>,
+    ) -> HandlerFuture<'static> {
+        Handler::call_with_steps(self, incoming, H::Db::same_steps(steps))
     }
 }
 
@@ -66,8 +81,15 @@ impl<Db: InboxDatabase> HandlerOn<Db> for Rejected {
     fn requirements(&self, _needs: &mut Requirements) {}
 
     fn call<'a>(&'a self, _incoming: &'a [Incoming<'_>], _tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        let error = ExtractError::new("the handler did not compile");
-        Box::pin(std::future::ready(Err(error.into())))
+        unfit("the handler did not compile")
+    }
+
+    fn call_with_steps(
+        &self,
+        _incoming: &[Incoming<'_>],
+        _steps: Steps<Db>,
+    ) -> HandlerFuture<'static> {
+        unfit("the handler did not compile")
     }
 }
 
@@ -80,10 +102,17 @@ impl<Db: InboxDatabase> HandlerOn<Db> for Rejected {
 pub trait SameDatabase<Db: InboxDatabase>: InboxDatabase {
     /// The transaction of the inbox as the handler's.
     fn same(tx: &mut Tx<Db>) -> &mut Tx<Self>;
+
+    /// The steps of the inbox as the handler's.
+    fn same_steps(steps: Steps<Db>) -> Steps<Self>;
 }
 
 impl<Db: InboxDatabase> SameDatabase<Db> for Db {
     fn same(tx: &mut Tx<Db>) -> &mut Tx<Self> {
         tx
+    }
+
+    fn same_steps(steps: Steps<Db>) -> Steps<Self> {
+        steps
     }
 }

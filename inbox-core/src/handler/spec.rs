@@ -48,6 +48,8 @@ pub struct HandlerSpec {
     pub on_dead_letter: OnDeadLetter,
     /// Where a stored message says when it is due; `None`: every message is due at once.
     pub not_before: Option<NotBefore>,
+    /// Whether it takes [`Steps`](crate::Steps) in place of a transaction. It then gets one message at a time.
+    pub has_steps: bool,
 }
 
 impl HandlerSpec {
@@ -74,6 +76,7 @@ impl HandlerSpec {
             mode: Mode::Inline,
             on_dead_letter: OnDeadLetter::Stop,
             not_before: None,
+            has_steps: false,
         }
     }
 

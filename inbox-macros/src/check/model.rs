@@ -20,10 +20,12 @@ pub(crate) struct Handler<'f> {
 pub(crate) struct Parameters<'f> {
     pub(crate) message: &'f Type,
     pub(crate) transaction: Transaction,
+    /// Whether that is `Steps<..>`, and not borrowed.
+    pub(crate) has_steps: bool,
     pub(crate) extractors: Vec<&'f Type>,
 }
 
-/// The type that the second parameter borrows.
+/// The type that the second parameter borrows, or its steps.
 pub(crate) struct Transaction(pub(super) Vec<TokenTree>);
 
 impl ToTokens for Transaction {

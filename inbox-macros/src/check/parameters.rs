@@ -1,4 +1,4 @@
-//! Parameters by position: the message, the transaction, then extractors.
+//! Parameters by position: the message, the transaction or the steps, then extractors.
 
 use super::model::{Parameters, Transaction};
 use crate::diag::{Diagnostics, Finding};
@@ -32,11 +32,18 @@ pub(crate) fn by_role<'f>(
         );
     }
     let parameters = types::typed(signature);
+    let wrong_steps = misplaced_steps(&parameters, takes_batch);
     for (position, parameter) in parameters.iter().enumerate() {
         check_any_role(parameter, diag);
-        if let Some(finding) = misplaced(position, &parameters, takes_batch) {
+        if let Some(finding) =
+            misplaced(position, &parameters, takes_batch).filter(|_| wrong_steps.is_none())
+        {
             diag.push(finding);
         }
+    }
+    if let Some(finding) = wrong_steps {
+        diag.push(finding);
+        return None;
     }
     match parameters.as_slice() {
         [] if signature.variadic.is_some() => None,
@@ -48,13 +55,19 @@ pub(crate) fn by_role<'f>(
             diag.push(one_parameter(signature, only));
             None
         }
-        [message, transaction, extractors @ ..] => Some(Parameters {
-            message: &message.ty,
-            transaction: Transaction(types::without_elided(
-                types::reference(&transaction.ty)?.elem.to_token_stream(),
-            )),
-            extractors: extractors.iter().map(|extractor| &*extractor.ty).collect(),
-        }),
+        [message, second, extractors @ ..] => {
+            let has_steps = types::is_steps(&second.ty);
+            let transaction = match has_steps {
+                true => &second.ty,
+                false => &types::reference(&second.ty)?.elem,
+            };
+            Some(Parameters {
+                message: &message.ty,
+                transaction: Transaction(types::without_elided(transaction.to_token_stream())),
+                has_steps,
+                extractors: extractors.iter().map(|extractor| &*extractor.ty).collect(),
+            })
+        }
     }
 }
 
@@ -132,7 +145,7 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
     };
     let parameter = parameters.get(position)?;
     let is_borrowed = types::is_mut_reference(&parameter.ty);
-    let in_place = types::is_mut_reference(&transaction.ty);
+    let in_place = types::is_mut_reference(&transaction.ty) || types::is_steps(&transaction.ty);
     let late = further
         .iter()
         .position(|other| types::is_mut_reference(&other.ty));
@@ -163,6 +176,41 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
         ),
         _ => None,
     }
+}
+
+/// Steps are the second parameter, by value, of a handler of single messages that takes no transaction.
+fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Finding> {
+    fn unborrowed(parameter: &PatType) -> &Type {
+        types::reference(&parameter.ty).map_or(&parameter.ty, |reference| &reference.elem)
+    }
+    let (position, steps) = parameters
+        .iter()
+        .enumerate()
+        .find(|(_, one)| types::is_steps(unborrowed(one)))?;
+    let transaction = parameters
+        .iter()
+        .find(|one| types::looks_like_ours(unborrowed(one)));
+    Some(if let Some(transaction) = transaction {
+        Finding::new(&transaction.ty, "a handler with steps gets its transaction after them")
+            .help("remove this parameter, and write `let mut tx = steps.begin().await;` behind the last step")
+    } else if position != 1 {
+        Finding::new(&steps.ty, "the steps must be the second parameter")
+            .help("the message comes first, then the steps, then extractors")
+    } else if types::reference(&steps.ty).is_some() {
+        Finding::new(
+            &steps.ty,
+            "the steps are passed by value: `begin` ends them",
+        )
+        .help(format!("write `{}`", types::spelled(unborrowed(steps))))
+    } else if takes_batch {
+        Finding::new(
+            &steps.ty,
+            "a handler with `batch(..)` cannot take steps: an answer belongs to one message",
+        )
+        .help("remove `batch(..)` from the attribute, and take one message")
+    } else {
+        return None;
+    })
 }
 
 /// Many messages, but not as a handler of batches gets them.

@@ -48,8 +48,13 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
     let transaction = &parameters.transaction;
     let (first, last) = transaction.ends();
     let at = root.at(first);
-    let database = in_role(transaction, "HandlerTx", "Db", root);
-    let make = in_role(transaction, "HandlerTx", "handler", root);
+    let role = if parameters.has_steps {
+        "HandlerSteps"
+    } else {
+        "HandlerTx"
+    };
+    let database = in_role(transaction, role, "Db", root);
+    let make = in_role(transaction, role, "handler", root);
     let close = punct('>', last);
     let spec = spec::of(name, args, root);
     let roles = Roles::of(handler);

@@ -1,6 +1,7 @@
 //! What syntax can tell about a type.
 //!
-//! Aliases defeat the `looks_like_*` functions, so they only choose the wording of an error and never cause one.
+//! Aliases defeat the `looks_like_*` functions, so they only choose the wording of an error and never cause one. Only
+//! `Steps<..>` is known by its name.
 
 use proc_macro2::{Ident, Spacing, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -55,6 +56,11 @@ pub(crate) fn looks_like_extractor(ty: &Type) -> bool {
 /// Whether the type is spelled `Batch<..>`.
 pub(crate) fn looks_like_batch(ty: &Type) -> bool {
     generic(ty).is_some_and(|(name, _)| name == "Batch")
+}
+
+/// Whether the type is spelled `Steps<..>`.
+pub(crate) fn is_steps(ty: &Type) -> bool {
+    generic(ty).is_some_and(|(name, _)| name == "Steps")
 }
 
 /// Whether its first argument is `()`, as in `Result<(), E>`.

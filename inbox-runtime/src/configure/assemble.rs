@@ -112,7 +112,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let mut rows = Vec::from_iter(relay.is_some().then_some(Expiring::Sent));
     // Without a source nothing has checked its retention against a broker.
     if !receivers.is_empty() {
-        rows.extend([Expiring::Claims, Expiring::Attempts, Expiring::Stored]);
+        rows.extend([
+            Expiring::Claims,
+            Expiring::Attempts,
+            Expiring::Stored,
+            Expiring::Steps,
+        ]);
     }
     let purge = config
         .purge
@@ -198,7 +203,7 @@ fn register<Db: InboxDatabase>(
             .max_attempts
             .map_or(Attempts::ForADay, Attempts::AtMost),
         recovery: Recovery::new(),
-        sharing: Sharing::new(if spec.own_transaction {
+        sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE
         } else {
             config.sharing()

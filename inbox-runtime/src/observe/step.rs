@@ -25,6 +25,8 @@ pub enum Step {
     AfterStore,
     /// Before 1, for a message from the database: this process has its lease.
     AfterLease,
+    /// For a handler with steps, before its claim: a call has answered, and that is not stored yet.
+    AfterCall,
     /// In the relay: the broker has confirmed this message of the outbox, which does not know yet.
     AfterPublish,
 }

@@ -1,5 +1,6 @@
 //! The one way through, from the queue to the ack. Begin with `path.rs`.
 
+mod outside;
 mod path;
 mod recover;
 mod rehearse;

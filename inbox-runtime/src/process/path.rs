@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use inbox_core::InboxDatabase;
 use tracing::Instrument as _;
 
+use super::outside::call_outside;
 use super::recover::{recover, refuse, resume};
 use super::steps::{Work, claim, commit, fence, handle, identify, settle, skip, starts};
 use super::worker::{Abort, Group, Jobs, Worker};
@@ -37,11 +38,16 @@ async fn transact<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
 ) -> Result<Finished, Abort<Db>> {
-    let session = claim(worker, group).await?;
+    let (mut session, mut begun) = (claim(worker, group).await?, None);
+    // For a handler with steps that claim was only a look. Its calls come between two transactions.
+    if group.handler.spec.has_steps && !group.has_no_claim() {
+        begun = Some(Box::pin(call_outside(worker, group, session)).await?);
+        session = Box::pin(claim(worker, group)).await?;
+    }
     if group.has_no_claim() {
         return skip(worker, group, session).await;
     }
-    let session = handle(worker, group, session).await?;
+    let session = handle(worker, group, session, begun).await?;
     let fence = fence(group, &session);
     commit(worker, group, session, fence).await
 }

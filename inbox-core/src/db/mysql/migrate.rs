@@ -19,6 +19,7 @@ const FILES: Files = [
     include_str!("../../../migrations/mysql/0005_replays.sql"),
     include_str!("../../../migrations/mysql/0006_answers.sql"),
     include_str!("../../../migrations/mysql/0007_outbox.sql"),
+    include_str!("../../../migrations/mysql/0008_steps.sql"),
 ];
 
 /// How many seconds a migration waits for another one.

@@ -13,6 +13,7 @@ const FILES: Files = [
     include_str!("../../../migrations/postgres/0005_replays.sql"),
     include_str!("../../../migrations/postgres/0006_answers.sql"),
     include_str!("../../../migrations/postgres/0007_outbox.sql"),
+    include_str!("../../../migrations/postgres/0008_steps.sql"),
 ];
 
 pub(super) async fn migrate(

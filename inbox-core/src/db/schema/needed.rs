@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 7] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 8] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -184,6 +184,22 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 7
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
+    let steps = Needed {
+        name: tables.steps_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("step", Id(MAX_ID_BYTES), Always),
+            ("signature", NOTE, Sometimes),
+            ("answer", PAYLOAD, Sometimes),
+            ("leased_by", Text(32), Always),
+            ("leased_until", Time, Always),
+            ("written_at", Time, Always),
+        ],
+        keys: &[&["message_id", "consumer_name", "step"]],
+        expires_by: Some("written_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
     [
         claims,
         dead_letters,
@@ -192,5 +208,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 7
         locks,
         replays,
         outbox,
+        steps,
     ]
 }

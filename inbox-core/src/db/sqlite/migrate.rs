@@ -13,6 +13,7 @@ const FILES: Files = [
     include_str!("../../../migrations/sqlite/0005_replays.sql"),
     include_str!("../../../migrations/sqlite/0006_answers.sql"),
     include_str!("../../../migrations/sqlite/0007_outbox.sql"),
+    include_str!("../../../migrations/sqlite/0008_steps.sql"),
 ];
 
 pub(super) async fn migrate(

@@ -2,39 +2,34 @@
 //!
 //! A crash here rolls back claim and effect together.
 
-use std::any::Any;
-use std::panic::AssertUnwindSafe;
-use std::pin::pin;
-
-use futures_util::FutureExt as _;
-use inbox_core::{
-    Answer, CallError, ErrorClass, FailureText, HandlerSpec, InboxDatabase, Incoming, Session,
-};
+use inbox_core::{Answer, ErrorClass, InboxDatabase, Incoming, Session};
 use tracing::{Instrument as _, Span};
 
 use super::answer;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Registered, Retry};
 use crate::observe::Step;
-use crate::process::worker::{Abort, Barred, Failure, FailureKind, Group, Member, Worker};
+use crate::process::worker::{
+    Abort, Barred, Begun, Failure, FailureKind, Group, Unhandled, Worker, judge, supervise,
+};
 
-/// Why a call did not succeed.
-enum Unhandled {
-    Failed(Failure),
-    Undecodable(FailureText),
-    /// The messages of a batch at these positions cannot be decoded.
-    SomeUndecodable(Vec<usize>),
-    TimedOut,
-    CutOff,
-}
-
-/// Returns the transaction with the work of every member that still has a claim in it.
+/// Returns the transaction with the work of every member that still has a claim in it. A handler with steps has `begun`.
 pub(crate) async fn handle<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
     mut session: Session<Db>,
+    begun: Option<Box<Begun<Db>>>,
 ) -> Result<Session<Db>, Abort<Db>> {
-    let handled = if group.handler.spec.batch.is_some() && !group.is_single() {
+    let handled = if let Some(begun) = begun {
+        let (_, member) = group.first();
+        session.set_cause(Some((&member.id, &member.job.envelope)));
+        let called;
+        (session, called) = Box::pin(begun.finish(worker.cx, session))
+            .await
+            .map_err(Abort::Failed)?;
+        worker.cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        called.and_then(|answer| answer::note(&mut member.job, answer).map_err(Unhandled::Failed))
+    } else if group.handler.spec.batch.is_some() && !group.is_single() {
         call_with_all(worker.cx, group, &mut session).await
     } else {
         call_with_each(worker.cx, group, &mut session).await
@@ -69,7 +64,7 @@ pub(crate) async fn handle<Db: InboxDatabase>(
             }
             Retry::Requeue.into()
         }
-        Err(Unhandled::TimedOut) => Abort::Failed(Failure::of_handler(too_slow(spec))),
+        Err(Unhandled::TimedOut) => Abort::Failed(Failure::too_slow(spec)),
         Err(Unhandled::CutOff) => {
             tracing::warn!(
                 handler = spec.name,
@@ -85,27 +80,6 @@ pub(crate) async fn handle<Db: InboxDatabase>(
     })
 }
 
-/// Calls the handler with a message that is in no group, for a rehearsal.
-pub(crate) async fn call_once<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    handler: &Registered<Db>,
-    session: &mut Session<Db>,
-    message: Incoming<'_>,
-) -> Result<(), Failure> {
-    let called = call(cx, handler, session, &[message]).await;
-    called.map(drop).map_err(|unhandled| match unhandled {
-        Unhandled::Failed(failure) => failure,
-        Unhandled::Undecodable(text) => Failure::of_handler(text.as_str()),
-        Unhandled::SomeUndecodable(_) => Failure::of_handler("the payload cannot be decoded"),
-        // As a bug, so that the session is closed: it may be in the middle of a statement.
-        Unhandled::TimedOut | Unhandled::CutOff => Failure::bug(too_slow(&handler.spec)),
-    })
-}
-
-fn too_slow(spec: &HandlerSpec) -> String {
-    format!("the handler did not finish within {:?}", spec.timeout)
-}
-
 async fn call_with_all<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<Db>,
@@ -114,7 +88,7 @@ async fn call_with_all<Db: InboxDatabase>(
     let handler = &*group.handler;
     let batch: Vec<_> = group
         .claimed()
-        .map(|member| incoming(cx, handler, member))
+        .map(|member| member.incoming(cx, handler))
         .collect();
     let span = tracing::info_span!(
         "inbox.process_batch",
@@ -146,7 +120,7 @@ async fn call_with_each<Db: InboxDatabase>(
         } else {
             member.span(handler)
         };
-        let message = [incoming(cx, handler, member)];
+        let message = [member.incoming(cx, handler)];
         let called = call(cx, handler, session, &message).instrument(span).await;
         cx.hook.reach(Step::AfterHandler, member.id.as_str());
         match called {
@@ -175,23 +149,8 @@ async fn savepoint(
     answer.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
 }
 
-fn incoming<'a, Db: InboxDatabase>(
-    cx: &'a Context<Db>,
-    handler: &'a Registered<Db>,
-    member: &'a Member<Db>,
-) -> Incoming<'a> {
-    Incoming::new(
-        &member.job.envelope,
-        &member.id,
-        &handler.consumer,
-        &member.job.route.source,
-        member.attempt(),
-        &cx.state,
-    )
-}
-
-/// One call. All user code runs inside `catch_unwind`: the handler, what it drops, and the `Display` of its error.
-async fn call<Db: InboxDatabase>(
+/// One call.
+pub(crate) async fn call<Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &Registered<Db>,
     session: &mut Session<Db>,
@@ -201,61 +160,7 @@ async fn call<Db: InboxDatabase>(
         [one] if handler.spec.batch.is_none() => Some((one.id(), one.envelope())),
         _ => None,
     });
-    // Set before the handler is dropped, so that a panic in that drop does not hide it.
-    let mut interrupted = Ok(());
-    let calling = async {
-        let mut returned = Ok(None);
-        {
-            let running = pin!(handler.function.call(messages, session.tx()));
-            tokio::select! {
-                biased;
-                result = running => returned = result,
-                () = tokio::time::sleep(handler.spec.timeout) => interrupted = Err(Unhandled::TimedOut),
-                () = cx.cut_off.cancelled() => interrupted = Err(Unhandled::CutOff),
-            }
-        }
-        returned.map_err(|error| classify(error, session, messages.len()))
-    };
-    let called = AssertUnwindSafe(calling).catch_unwind().await;
-    interrupted?;
-    called.unwrap_or_else(|panic| {
-        let text = format!("the handler panicked: {}", panic_text(&*panic));
-        Err(Unhandled::Failed(Failure {
-            cause: session.cause_of(None),
-            ..Failure::bug(text)
-        }))
-    })
-}
-
-fn classify<Db: InboxDatabase>(
-    error: CallError,
-    session: &Session<Db>,
-    messages: usize,
-) -> Unhandled {
-    Unhandled::Failed(match error {
-        CallError::DecodeSome(positions)
-            if messages > 1 && positions.iter().any(|at| *at < messages) =>
-        {
-            return Unhandled::SomeUndecodable(positions);
-        }
-        CallError::Decode(error) => return Unhandled::Undecodable(FailureText::of_error(&error)),
-        CallError::Handler(error) => {
-            let kind = if error.is_rejected() {
-                FailureKind::Rejected
-            } else {
-                FailureKind::Handler(error.delay())
-            };
-            Failure {
-                cause: session.cause_of(Some(&error)),
-                ..Failure::new(kind, &error)
-            }
-        }
-        other => Failure::new(FailureKind::Configuration, &other),
-    })
-}
-
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    literal.or(formatted).unwrap_or("without a text")
+    let running = async { handler.function.call(messages, session.tx()).await };
+    let ended = supervise(cx, handler.spec.timeout, running).await;
+    judge(ended, session, messages.len())
 }

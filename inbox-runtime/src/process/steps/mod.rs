@@ -17,7 +17,7 @@ pub(super) mod starts;
 pub(super) use claim::claim;
 pub(super) use commit::commit;
 pub(super) use fence::{Fence, fence};
-pub(super) use handle::{call_once, handle};
+pub(super) use handle::{call, handle};
 pub(super) use identify::{Work, identify};
 pub(super) use settle::settle;
 pub(super) use skip::skip;

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::{DeadLetterReason, ErrorClass, FailureText, IdProblem, InboxDatabase, Session};
+use inbox_core::{
+    DeadLetterReason, ErrorClass, FailureText, HandlerSpec, IdProblem, InboxDatabase, Session,
+};
 
 use crate::model::Retry;
 
@@ -73,6 +75,13 @@ impl Failure {
             kind: FailureKind::Bug,
             ..Self::of_handler(text)
         }
+    }
+
+    pub(crate) fn too_slow(spec: &HandlerSpec) -> Self {
+        Self::of_handler(format!(
+            "the handler did not finish within {:?}",
+            spec.timeout
+        ))
     }
 
     /// Whether the session must be closed. A panic may be the driver's, over a column that is no longer where it was.

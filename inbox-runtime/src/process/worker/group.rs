@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Claim, ClaimKey, Claimed, Counted, InboxDatabase, Kept, MessageId};
+use inbox_core::{Claim, ClaimKey, Claimed, Counted, InboxDatabase, Incoming, Kept, MessageId};
 use smallvec::SmallVec;
 
 use super::abort::Barred;
@@ -128,6 +128,23 @@ impl<Db: InboxDatabase> Member<Db> {
     pub(crate) fn attempt(&self) -> u32 {
         let lost = self.job.receipt.kept_row().map_or(0, |row| row.lost_leases);
         self.earlier_attempts().max(lost).saturating_add(1)
+    }
+
+    /// The message as its handler sees it.
+    pub(crate) fn incoming<'a>(
+        &'a self,
+        cx: &'a Context<Db>,
+        handler: &'a Registered<Db>,
+    ) -> Incoming<'a> {
+        let (job, consumer) = (&self.job, &handler.consumer);
+        Incoming::new(
+            &job.envelope,
+            &self.id,
+            consumer,
+            &job.route.source,
+            self.attempt(),
+            &cx.state,
+        )
     }
 
     /// The dead letter or the parked copy that stands in its way.

@@ -1,0 +1,195 @@
+//! The answers of calls to outside services. Until it has one, a step's row is a lease: no copy of the message calls too.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
+use super::dialect::Dialect;
+use super::driver::Query;
+
+/// What a step has answered.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StepAnswer {
+    /// What was called, and the type of its answer.
+    pub signature: String,
+    /// The answer as JSON.
+    pub json: Vec<u8>,
+}
+
+/// Without the answer, which may be personal data.
+impl fmt::Debug for StepAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StepAnswer").field(&self.signature).finish()
+    }
+}
+
+/// Under what one attempt at a message makes its calls.
+#[derive(Debug, Clone, Copy)]
+pub struct StepLease {
+    token: u64,
+    duration: Duration,
+}
+
+impl StepLease {
+    /// One that no other attempt has, and that runs out after `duration` unless it is renewed.
+    #[must_use]
+    pub fn new(duration: Duration) -> Self {
+        let token = fastrand::u64(..);
+        Self { token, duration }
+    }
+
+    fn token(self) -> String {
+        format!("'{:016x}'", self.token)
+    }
+
+    fn until<Db: Dialect>(self) -> String {
+        Db::now_plus(&self.duration.as_micros().to_string())
+    }
+}
+
+/// What an attempt finds when it comes to a step.
+#[derive(Debug)]
+pub enum StepState {
+    /// An earlier attempt has made the call.
+    Answered(StepAnswer),
+    /// This one may make it.
+    Leased,
+    /// Another makes it now.
+    Elsewhere,
+}
+
+/// The steps of one message, in the open transaction.
+///
+/// # Errors
+///
+/// Every method fails with what the database answers.
+pub struct StepRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    table: &'c str,
+    key: ClaimKey<'c>,
+}
+
+impl<'c, Db: Dialect> StepRows<'c, Db> {
+    pub(crate) fn new(
+        conn: &'c mut Db::Connection,
+        statements: &'c Db::Statements,
+        key: ClaimKey<'c>,
+    ) -> Self {
+        let table = &Db::table_names(statements).steps;
+        Self { conn, table, key }
+    }
+
+    /// The answer of a step, if it has one.
+    pub async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
+        let select = format!(
+            "SELECT signature, answer FROM {} WHERE {BY_KEY} AND step = $3 AND answer IS NOT NULL",
+            self.table
+        );
+        let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
+            return Ok(None);
+        };
+        let (signature, json) = (row.text(0)?, row.bytes(1)?);
+        Ok(Some(StepAnswer { signature, json }))
+    }
+
+    /// Leases a step that has neither an answer nor a lease of another attempt.
+    pub async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
+        self.lock(step, lease).await?;
+        let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
+        // A lease from the future was dated by a clock that has been set back since.
+        let is_free = format!(
+            "leased_by = {token} OR {} OR written_at > {until}",
+            Db::has_come("leased_until", now)
+        );
+        let update = format!(
+            "UPDATE {} SET leased_by = {token}, leased_until = {until}, written_at = {now} \
+             WHERE {BY_KEY} AND step = $3 AND answer IS NULL AND ({is_free})",
+            self.table
+        );
+        if self.query(update).id(step).execute(self.conn).await? > 0 {
+            return Ok(StepState::Leased);
+        }
+        Ok(self
+            .answer(step)
+            .await?
+            .map_or(StepState::Elsewhere, StepState::Answered))
+    }
+
+    /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
+    pub async fn remember(
+        &mut self,
+        step: &str,
+        lease: StepLease,
+        answer: &StepAnswer,
+    ) -> sqlx::Result<StepAnswer> {
+        self.lock(step, lease).await?;
+        let update = format!(
+            "UPDATE {} SET signature = $4, answer = $5, written_at = {} WHERE {BY_KEY} AND step = $3 AND answer IS NULL",
+            self.table,
+            Db::CURRENT_TIME
+        );
+        let update = self
+            .query(update)
+            .id(step)
+            .text(&*answer.signature)
+            .bytes(&answer.json);
+        if update.execute(self.conn).await? > 0 {
+            return Ok(answer.clone());
+        }
+        self.answer(step).await?.ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Lets the lease of the steps that have no answer yet last for its duration from now.
+    pub async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
+        let update = format!(
+            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {}",
+            self.table,
+            lease.until::<Db>(),
+            Db::CURRENT_TIME,
+            are_unanswered(lease)
+        );
+        self.query(update).execute(self.conn).await.map(drop)
+    }
+
+    /// Ends it, so that the next attempt need not wait.
+    pub async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
+        let delete = format!("DELETE FROM {} WHERE {}", self.table, are_unanswered(lease));
+        self.query(delete).execute(self.conn).await.map(drop)
+    }
+
+    /// Locks the row of a step, and makes it under this lease if there is none.
+    async fn lock(&mut self, step: &str, lease: StepLease) -> sqlx::Result<()> {
+        let key = format!("{KEY_COLUMNS}, step");
+        let upsert = format!(
+            "INSERT INTO {} ({key}, leased_by, leased_until, written_at) VALUES ($1, $2, $3, {}, {}, {}) {}",
+            self.table,
+            lease.token(),
+            lease.until::<Db>(),
+            Db::CURRENT_TIME,
+            Db::on_conflict(self.table, &key, &[("step", "excluded.step")], "FALSE"),
+        );
+        self.query(upsert)
+            .id(step)
+            .execute(self.conn)
+            .await
+            .map(drop)
+    }
+
+    /// Planned each time, because the table grows from nothing.
+    fn query(&self, text: String) -> Query<'c, Db> {
+        self.key.query(text).uncached()
+    }
+}
+
+fn are_unanswered(lease: StepLease) -> String {
+    format!(
+        "{BY_KEY} AND answer IS NULL AND leased_by = {}",
+        lease.token()
+    )
+}
+
+impl<Db: Dialect> fmt::Debug for StepRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StepRows").field(&self.key).finish()
+    }
+}

@@ -1,0 +1,316 @@
+//! A handler that calls outside services first, and gets its transaction afterwards.
+//!
+//! [`Steps`] only asks. The worker that runs the handler reads and writes the answers, and decides whether it goes on.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::future::pending;
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, oneshot};
+
+use super::extract::IdempotencyKey;
+use super::signature::signature;
+use crate::db::{InboxDatabase, StepAnswer};
+use crate::dead_letter::FailureText;
+use crate::message::{MessageId, without_values};
+use crate::tx::Tx;
+
+/// Calls to outside services whose answers are remembered. A handler takes it in place of its transaction.
+///
+/// ```no_run
+/// # #[cfg(feature = "postgres")] mod example {
+/// # use inbox_core::{HandlerError, State, Steps, inbox_handler};
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// # #[derive(serde::Serialize, serde::Deserialize)] struct Receipt { number: String }
+/// # #[derive(Clone)] struct Card;
+/// # impl Card { async fn charge(&self, _: String, _: i64) -> Result<Receipt, HandlerError> { Err("".into()) } }
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, steps: Steps<Postgres>, State(card): State<Card>) -> Result<(), HandlerError> {
+///     let receipt: Receipt = steps.run("charge", |key| card.charge(key, order.cents)).await?;
+///
+///     let mut tx = steps.begin().await;
+///     sqlx::query("INSERT INTO charges (receipt) VALUES ($1)").bind(&receipt.number).execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// # }
+/// ```
+///
+/// No transaction is open before [`begin`](Self::begin). Each attempt runs the handler from its first line, and a step
+/// that has an answer returns it without calling. A duplicate of a processed message runs nothing.
+pub struct Steps<Db: InboxDatabase> {
+    key: IdempotencyKey,
+    /// Those that run, or have answered, in this attempt.
+    names: Mutex<BTreeSet<String>>,
+    link: Link<Db>,
+}
+
+enum Link<Db: InboxDatabase> {
+    Worker(mpsc::UnboundedSender<StepRequest<Db>>),
+    Test(Arc<tokio::sync::Mutex<Tx<Db>>>),
+}
+
+/// What [`Steps`] asks of its worker. One that drops a request drops the handler too.
+#[derive(Debug)]
+pub enum StepRequest<Db: InboxDatabase> {
+    /// The answer of the step with this name, or `None` for leave to call.
+    Start(String, oneshot::Sender<Option<StepAnswer>>),
+    /// Stores this answer of the step, and says which one counts.
+    Remember(String, StepAnswer, oneshot::Sender<StepAnswer>),
+    /// The handler cannot go on without guessing.
+    Fail(String),
+    /// The transaction, with the claim in it.
+    Begin(oneshot::Sender<StepsTx<Db>>),
+}
+
+impl<Db: InboxDatabase> Steps<Db> {
+    /// Returns the remembered answer of this step, or else calls and remembers what that answers.
+    ///
+    /// `call` gets the step's [idempotency key](IdempotencyKey::step), to be sent to the service. **A call whose answer
+    /// was not stored is repeated under the same key**: after an error, a time-out or a crash. Only the service can make
+    /// that harmless. While one copy of a message runs a step, others wait.
+    ///
+    /// `name` has 1 to 255 bytes, and stands for one call of the handler for good: another name is another key. The
+    /// answer is stored as JSON for the retention, in a commit of its own. Steps may run side by side (`tokio::join!`).
+    ///
+    /// The attempt fails without returning here if the name is used twice, or if the remembered answer is that of another
+    /// function or of another type. Both are known by their names, without their modules.
+    ///
+    /// # Errors
+    ///
+    /// That of `call`. It is not remembered, so the next attempt calls again.
+    pub async fn run<T, E, Call>(
+        &self,
+        name: &str,
+        call: impl FnOnce(String) -> Call,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        Call: Future<Output = Result<T, E>>,
+    {
+        self.step(name, signature::<Call, T>(), call).await
+    }
+
+    /// Like [`run`](Self::run), and an error is remembered too: the step never calls again.
+    ///
+    /// For a service that may refuse for good, and may also be away, return `Ok(Err(refusal))` from [`run`](Self::run).
+    ///
+    /// # Errors
+    ///
+    /// That of the first call.
+    pub async fn run_remembering_error<T, E, Call>(
+        &self,
+        name: &str,
+        call: impl FnOnce(String) -> Call,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        E: Serialize + DeserializeOwned,
+        Call: Future<Output = Result<T, E>>,
+    {
+        let call = |key| async { Ok(call(key).await) };
+        self.step(name, signature::<Call, Result<T, E>>(), call)
+            .await?
+    }
+
+    /// Ends the steps and begins the transaction, with the claim of the message in it.
+    ///
+    /// It is committed when the handler returns `Ok`. If a copy of the message was processed meanwhile, or the database
+    /// is away, the handler ends here; in the second case the next attempt finds the answers.
+    pub async fn begin(self) -> StepsTx<Db> {
+        match self.link {
+            Link::Worker(worker) => ask(&worker, StepRequest::Begin).await,
+            Link::Test(tx) => StepsTx::new(tx.lock_owned().await),
+        }
+    }
+
+    /// Steps for calling a handler in a unit test: each makes its call. The future gives `tx` back after the handler.
+    ///
+    /// ```no_run
+    /// # use inbox_core::{Steps, Tx};
+    /// # async fn charge(_: (), _: Steps<sqlx::Postgres>) {}
+    /// # async fn example(pool: sqlx::PgPool, order: ()) -> Result<(), sqlx::Error> {
+    /// let (steps, afterwards) = Steps::for_test(Tx::begin(&pool).await?);
+    /// charge(order, steps).await;
+    /// let mut tx = afterwards.await;
+    /// let charges: i64 = sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&mut *tx).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn for_test(tx: Tx<Db>) -> (Self, impl Future<Output = StepsTx<Db>>) {
+        let tx = Arc::new(tokio::sync::Mutex::new(tx));
+        let steps = Self::new(
+            IdempotencyKey::new("test", "test"),
+            Link::Test(Arc::clone(&tx)),
+        );
+        (steps, async { StepsTx::new(tx.lock_owned().await) })
+    }
+
+    /// Steps whose requests go to whoever has the receiver.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_worker(key: IdempotencyKey) -> (Self, mpsc::UnboundedReceiver<StepRequest<Db>>) {
+        let (worker, requests) = mpsc::unbounded_channel();
+        (Self::new(key, Link::Worker(worker)), requests)
+    }
+
+    fn new(key: IdempotencyKey, link: Link<Db>) -> Self {
+        let names = Mutex::default();
+        Self { key, names, link }
+    }
+
+    async fn step<T, E, Call>(
+        &self,
+        name: &str,
+        signature: String,
+        call: impl FnOnce(String) -> Call,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        Call: Future<Output = Result<T, E>>,
+    {
+        let Link::Worker(worker) = &self.link else {
+            return call(self.key.step(name)).await;
+        };
+        let fail = |problem: String| {
+            ask(worker, move |_| {
+                StepRequest::Fail(format!("the step {name:?} {problem}"))
+            })
+        };
+        if MessageId::new(name).is_err() {
+            return fail("needs a name of 1 to 255 bytes, not blank and without U+0000".to_owned())
+                .await;
+        }
+        let Some(taken) = Taken::new(&self.names, name) else {
+            return fail(
+                "is run twice; give each call a name of its own, in a loop with its item"
+                    .to_owned(),
+            )
+            .await;
+        };
+        let signature = FailureText::new(signature).as_str().to_owned();
+        let answer = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
+            Some(remembered) => remembered,
+            None => {
+                let json = serde_json::to_vec(&call(self.key.step(name)).await?);
+                let json = match json {
+                    Ok(json) => json,
+                    Err(error) => {
+                        return fail(format!(
+                            "has an answer that cannot be stored as JSON: {error}"
+                        ))
+                        .await;
+                    }
+                };
+                let answer = StepAnswer {
+                    signature: signature.clone(),
+                    json,
+                };
+                ask(worker, |reply| {
+                    StepRequest::Remember(name.to_owned(), answer, reply)
+                })
+                .await
+            }
+        };
+        taken.keep();
+        // The first attempt too gets what was stored, so that all attempts see the same.
+        let problem = match serde_json::from_slice(&answer.json) {
+            Ok(_) if answer.signature != signature => {
+                format!("was `{}`, and is now `{signature}`", answer.signature)
+            }
+            Ok(answer) => return Ok(answer),
+            Err(error) => format!(
+                "has an answer of `{}` that `{signature}` cannot read: {}",
+                answer.signature,
+                without_values(&error)
+            ),
+        };
+        fail(format!(
+            "{problem}; change the program back, or delete its row in the table of steps to repeat the call under the same key"
+        ))
+        .await
+    }
+}
+
+/// Never returns if the worker gives no reply.
+async fn ask<Db: InboxDatabase, T>(
+    worker: &mpsc::UnboundedSender<StepRequest<Db>>,
+    request: impl FnOnce(oneshot::Sender<T>) -> StepRequest<Db>,
+) -> T {
+    let (reply, replied) = oneshot::channel();
+    let _ = worker.send(request(reply));
+    match replied.await {
+        Ok(answer) => answer,
+        Err(_) => pending().await,
+    }
+}
+
+/// The name of a step that runs. It is free again if the step fails or is dropped, so that a handler may retry by itself.
+struct Taken<'s> {
+    names: &'s Mutex<BTreeSet<String>>,
+    name: &'s str,
+}
+
+impl<'s> Taken<'s> {
+    fn new(names: &'s Mutex<BTreeSet<String>>, name: &'s str) -> Option<Self> {
+        lock(names)
+            .insert(name.to_owned())
+            .then(|| Self { names, name })
+    }
+
+    const fn keep(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Taken<'_> {
+    fn drop(&mut self) {
+        lock(self.names).remove(self.name);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Steps<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Steps")
+            .field("key", &self.key)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The transaction of a handler with [`Steps`]. Dereferences to [`Tx`], so `&mut *tx` is an executor.
+pub struct StepsTx<Db: InboxDatabase>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
+
+impl<Db: InboxDatabase> StepsTx<Db> {
+    /// Lends what `guard` leads to, until this is dropped.
+    #[doc(hidden)]
+    pub fn new(guard: impl DerefMut<Target = Tx<Db>> + Send + 'static) -> Self {
+        Self(Box::new(guard))
+    }
+}
+
+impl<Db: InboxDatabase> Deref for StepsTx<Db> {
+    type Target = Tx<Db>;
+
+    fn deref(&self) -> &Tx<Db> {
+        &self.0
+    }
+}
+
+impl<Db: InboxDatabase> DerefMut for StepsTx<Db> {
+    fn deref_mut(&mut self) -> &mut Tx<Db> {
+        &mut self.0
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for StepsTx<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Tx::fmt(self, f)
+    }
+}

@@ -1,0 +1,163 @@
+//! The calls of a handler with steps, between the look at its claim and the claim that counts. No transaction waits for one.
+//!
+//! A step is leased, called, and its answer committed. After a crash before that commit the lease runs out, and the call is
+//! repeated under the same key. What the handler returns is judged behind the claim, like the result of any other.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use inbox_core::{ClaimKey, InboxDatabase, Session, StepAnswer, StepLease, StepState};
+
+use super::worker::{Asked, Begun, Group, Worker, statement};
+use crate::model::Retry;
+use crate::observe::Step;
+use crate::wait::Permit;
+
+/// How often an answer is offered to a database that takes connections.
+const TRIES_TO_REMEMBER: usize = 3;
+
+/// Ends the look in `session`, and runs the handler until it asks for its transaction or ends.
+pub(super) async fn call_outside<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    session: Session<Db>,
+) -> Result<Box<Begun<Db>>, Retry> {
+    let cx = worker.cx;
+    worker.roll_back(session).await;
+    worker.flush().await;
+    // Others that wait for their turn to write need not wait for a service.
+    if Db::MAX_CONCURRENCY == Some(1) {
+        group.permit = None;
+    }
+    let (handler, member) = group.first();
+    let mut begun = Begun::new(cx, handler, member.incoming(cx, handler)).await;
+    let mut calls = Calls {
+        worker,
+        key: member.key(handler),
+        lease: StepLease::new(cx.settings.lease),
+        unanswered: BTreeSet::new(),
+    };
+    let served = calls.serve(&mut begun).await;
+    // If this fails, the next attempt waits until the lease has run out.
+    let _ = calls.release().await;
+    if begun.is_cut_off() {
+        tracing::warn!(
+            handler = handler.spec.name,
+            "the handler was cut off by the shutdown in its steps"
+        );
+        worker.cut_off += 1;
+        return Err(Retry::CutOff);
+    }
+    served.map(|()| begun)
+}
+
+struct Calls<'w, 'cx, Db: InboxDatabase> {
+    worker: &'w mut Worker<'cx, Db>,
+    key: ClaimKey<'w>,
+    lease: StepLease,
+    /// The steps that it has leased.
+    unanswered: BTreeSet<String>,
+}
+
+impl<Db: InboxDatabase> Calls<'_, '_, Db> {
+    async fn serve(&mut self, begun: &mut Begun<Db>) -> Result<(), Retry> {
+        let cx = self.worker.cx;
+        // Early enough for one renewal to fail.
+        let next_renewal = || Instant::now() + cx.settings.lease / 3;
+        let mut renew_at = next_renewal();
+        while let Some(asked) = begun.run(cx, renew_at).await {
+            match asked {
+                Asked::Start(step, reply) => _ = reply.send(self.start(step).await?),
+                Asked::Remember(step, answer, reply) => {
+                    _ = reply.send(self.remember(&step, &answer).await?)
+                }
+                // The call goes on whatever becomes of this: its answer is worth having.
+                Asked::Time => {
+                    let _ = self.renew().await;
+                    renew_at = next_renewal();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The remembered answer, or else the lease.
+    async fn start(&mut self, step: String) -> Result<Option<StepAnswer>, Retry> {
+        let (mut session, _turn) = self.begin().await?;
+        let state = statement(
+            "leasing a step",
+            session.steps(self.key).lease(&step, self.lease),
+        )
+        .await?;
+        if matches!(state, StepState::Leased) {
+            self.unanswered.insert(step);
+        }
+        self.worker.commit(session).await?;
+        match state {
+            StepState::Answered(answer) => Ok(Some(answer)),
+            StepState::Leased => Ok(None),
+            StepState::Elsewhere => Err(Retry::InProgressElsewhere),
+        }
+    }
+
+    /// Waits out an outage: nobody else has the answer.
+    async fn remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+        self.worker
+            .cx
+            .hook
+            .reach(Step::AfterCall, self.key.message_id);
+        let mut stored = self.try_remember(step, answer).await;
+        for _ in 1..TRIES_TO_REMEMBER {
+            if stored.is_err() {
+                let session = self.worker.session().await?;
+                self.worker.keep(session);
+                stored = self.try_remember(step, answer).await;
+            }
+        }
+        stored.inspect(|_| _ = self.unanswered.remove(step))
+    }
+
+    async fn try_remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+        let (mut session, _turn) = self.begin().await?;
+        let what = "storing the answer of a step";
+        let stored = statement(
+            what,
+            session.steps(self.key).remember(step, self.lease, answer),
+        )
+        .await?;
+        self.worker.commit(session).await.and(Ok(stored))
+    }
+
+    async fn renew(&mut self) -> Result<(), Retry> {
+        if self.unanswered.is_empty() {
+            return Ok(());
+        }
+        let (mut session, _turn) = self.begin().await?;
+        statement(
+            "renewing the lease of a step",
+            session.steps(self.key).renew(self.lease),
+        )
+        .await?;
+        self.worker.commit(session).await
+    }
+
+    async fn release(mut self) -> Result<(), Retry> {
+        if self.unanswered.is_empty() {
+            return Ok(());
+        }
+        let (mut session, _turn) = self.begin().await?;
+        statement(
+            "ending the lease of a step",
+            session.steps(self.key).release(self.lease),
+        )
+        .await?;
+        self.worker.commit(session).await
+    }
+
+    async fn begin(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
+        let mut session = self.worker.try_session().await?;
+        let turn = self.worker.cx.turn_to_write().await;
+        statement("BEGIN", session.begin(&self.worker.cx.begin)).await?;
+        Ok((session, turn))
+    }
+}
