@@ -10,6 +10,8 @@
 //! 8. [Databases](databases): tables, durability, poolers, what differs between them.
 //! 9. [Running in production](production): start, shutdown, monitoring, all settings.
 //! 10. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
+//! 11. [Outbox](outbox): publishing in the transaction, the relay, order.
+//! 12. [Calls to outside services](outside_calls): steps whose answers are remembered.
 //!
 //! The [glossary] explains the words.
 
@@ -55,6 +57,12 @@ pub mod production {}
 
 #[doc = include_str!("../docs/guide/10-webhooks.md")]
 pub mod webhooks {}
+
+#[doc = include_str!("../docs/guide/11-outbox.md")]
+pub mod outbox {}
+
+#[doc = include_str!("../docs/guide/12-outside-calls.md")]
+pub mod outside_calls {}
 
 #[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}

@@ -40,8 +40,8 @@
 //! The claim of (consumer, message id) and everything that the handler does through its transaction are
 //! committed together or not at all; the delivery is acked after that commit. Whatever crashes, times out,
 //! reconnects or races, the answer is "delivered again" or "already done". What a handler does outside its
-//! transaction (a call to another service) can happen more than once: give such calls an
-//! [`IdempotencyKey`]. "Durable" means as durable as the database: an asynchronous failover can lose a commit
+//! transaction (a call to another service) can happen more than once: make such calls in [`Steps`], with
+//! their [`IdempotencyKey`], and send messages with [`Tx::publish`]. "Durable" means as durable as the database: an asynchronous failover can lose a commit
 //! after its message was acked, and no inbox can repair that.
 //!
 //! # Features

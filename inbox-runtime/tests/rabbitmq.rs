@@ -1007,7 +1007,7 @@ async fn a_message_that_the_server_refuses_is_not_published() {
     publisher.publish(&queue, &envelope).await.unwrap();
     let answer = publisher.publish(&queue, &envelope).await;
     assert!(
-        matches!(&answer, Err(PublishError::Refused { destination }) if *destination == queue),
+        matches!(&answer, Err(PublishError::Refused { destination, .. }) if *destination == queue),
         "{answer:?}"
     );
     // What cannot be sent at all takes nothing else down.
@@ -1016,7 +1016,7 @@ async fn a_message_that_the_server_refuses_is_not_published() {
     for envelope in [long, wide] {
         let answer = publisher.publish(&queue, &envelope).await;
         assert!(
-            matches!(answer, Err(PublishError::Failed { .. })),
+            matches!(answer, Err(PublishError::Invalid { .. })),
             "{answer:?}"
         );
     }

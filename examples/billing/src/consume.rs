@@ -1,24 +1,33 @@
-//! Two handlers of the same event. Each has its own claim and its own transaction, so when one fails or is killed
-//! the other one's work stands, and a redelivery runs only what is not done.
+//! Billing and receipts. The first tells the second through the outbox, in the transaction of its charge, so whatever is
+//! killed there is a message for each charge and none without.
 
 use std::time::Duration;
 
 use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
-use crate::broker::{Broker, ORDERS};
+use crate::broker::{Broker, CHARGES, ORDERS};
 use crate::{OrderPlaced, database};
 
 /// How long each handler dawdles.
 #[derive(Debug, Clone, Copy)]
 struct Pause(Duration);
 
+/// Where charges are published to.
+#[derive(Debug, Clone)]
+struct Charges(String);
+
 /// Charges the account once per order.
-#[inbox_handler(consumer = "example-billing", on = "OrderPlaced")]
+#[inbox_handler(
+    consumer = "example-billing",
+    from = "inbox-example.orders",
+    on = "OrderPlaced"
+)]
 async fn charge(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
     State(pause): State<Pause>,
+    State(charges): State<Charges>,
 ) -> Result<(), HandlerError> {
     sqlx::query("INSERT INTO example_ledger (order_id, account, amount_cents) VALUES ($1, $2, $3)")
         .bind(&order.order)
@@ -35,11 +44,19 @@ async fn charge(
     .bind(order.amount_cents)
     .execute(&mut *tx)
     .await?;
+    tx.publish(charges.0, &order)
+        .key(&order.account)
+        .message_type("OrderCharged")
+        .await?;
     Ok(())
 }
 
-/// Writes one receipt per order.
-#[inbox_handler(consumer = "example-receipts", on = "OrderPlaced")]
+/// Writes one receipt per charge.
+#[inbox_handler(
+    consumer = "example-receipts",
+    from = "inbox-example.charges",
+    on = "OrderCharged"
+)]
 async fn write_receipt(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
@@ -61,8 +78,11 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
         .with_target(false)
         .init();
     let inbox = broker
-        .source(Inbox::builder(pool))
-        .await?
+        .sources(Inbox::builder(pool), &[ORDERS, CHARGES])
+        .await?;
+    let inbox = broker
+        .relay(inbox)?
+        .state(Charges(broker.destination(CHARGES).await?))
         .register(charge::handler())
         .register(write_receipt::handler())
         .state(Pause(Duration::from_millis(if slow { 25 } else { 0 })))
@@ -71,7 +91,7 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
         .await
         .map_err(|error| error.to_string())?;
     let consuming = format!(
-        "consuming {ORDERS}; end it with Ctrl-C, or the hard way: kill -9 {}",
+        "consuming {ORDERS} and {CHARGES}; end it with Ctrl-C, or the hard way: kill -9 {}",
         std::process::id()
     );
     let monitor = inbox.monitor();

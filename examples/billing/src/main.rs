@@ -1,6 +1,10 @@
-//! One event, two consumers: every order is charged once and gets one receipt, whatever is killed meanwhile.
+//! Every order is charged once and gets one receipt, whatever is killed meanwhile.
 //!
-//! It needs a PostgreSQL server and a broker, and keeps to tables and a queue (topic, stream) of its own there:
+//! ```text
+//! produce: shop ─► outbox, broker, inbox ─► consume: billing ─► outbox, broker, inbox ─► receipts
+//! ```
+//!
+//! It needs a PostgreSQL server and a broker, and keeps to tables and queues (topics, streams) of its own there:
 //!
 //! ```text
 //! export DATABASE_URL=postgres://user:password@localhost:5432/app
@@ -30,9 +34,8 @@
 //! cargo run -p billing -- check 1000
 //! ```
 //!
-//! Nothing is doubled and nothing is missing. The orders and their ids are made from their numbers, so `produce`
-//! repeats the same ids each time, as a producer does that was restarted, and `check` knows what must have come of
-//! them without asking anybody.
+//! Nothing is doubled and nothing is missing. The orders are made from their numbers, so `produce` can be killed and
+//! started again too, and `check` knows what must have come of them without asking anybody.
 
 mod broker;
 mod consume;
@@ -45,18 +48,18 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, PgPool};
 
 const HELP: &str = "\
-One event, two consumers, on PostgreSQL and a broker of your choice.
+Orders, billing and receipts in a chain, on PostgreSQL and a broker of your choice.
 
 usage: billing COMMAND [--broker NAME]
 
-  consume [--slow]   charge orders and write receipts until Ctrl-C; makes the queue and the tables
-  produce COUNT      send orders 1 to COUNT; again: the same ones again
+  consume [--slow]   charge orders and write receipts until Ctrl-C; makes the queues and the tables
+  produce COUNT      place and send those of orders 1 to COUNT that are missing
   check COUNT        compare the database with what orders 1 to COUNT must have come to
 
-environment: DATABASE_URL (consume, check), and for consume and produce the broker's address
+environment: DATABASE_URL, and for consume and produce the broker's address
 exit status: 0 done, 1 the check found a difference, 2 it could not run";
 
-/// The event, as the producer makes it and both consumers take it.
+/// The event, as the shop makes it and billing passes it on.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 struct OrderPlaced {
     order: String,
@@ -178,9 +181,9 @@ async fn database() -> Result<PgPool, String> {
         ));
     }
     let tables = async {
-        // Four workers and one connection for maintenance.
+        // Four workers, the relay, and one connection for maintenance.
         let pool = PgPoolOptions::new()
-            .max_connections(5)
+            .max_connections(6)
             .connect_with(options)
             .await?;
         sqlx::raw_sql(include_str!("tables.sql"))

@@ -1,77 +1,86 @@
-//! A producer that makes the id once and repeats it with every try: that is all an inbox needs of it.
+//! The shop: it commits each order together with its message, and has a relay and no handler.
 
 use std::time::Duration;
 
-use inbox_runtime::{Envelope, PublishError, Publisher};
+use inbox_runtime::{Inbox, Publish as _, Tables};
+use sqlx::PgPool;
 
-use crate::OrderPlaced;
-use crate::broker::Broker;
-
-/// How often one order is tried, a second apart: time enough to start again what was killed.
-const TRIES: u32 = 60;
+use crate::broker::{Broker, ORDERS};
+use crate::{OrderPlaced, database};
 
 pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, String> {
-    let (publisher, destination) = broker.publisher().await?;
-    let mut sent: u64 = 0;
-    for number in 1..=count {
-        let order = OrderPlaced::numbered(number);
-        let payload = serde_json::to_vec(&order).map_err(|error| error.to_string())?;
-        let envelope = Envelope::new(payload)
-            .id(&order.order)
-            .message_type("OrderPlaced")
-            .content_type("application/json");
-        // Every tenth as if its confirm had been lost: the producer cannot know, so it sends it again.
-        let times = if number.is_multiple_of(10) { 2 } else { 1 };
-        for _ in 0..times {
-            publish(&*publisher, &destination, &envelope, &order.order).await?;
-            sent += 1;
+    let pool = database().await?;
+    // Another service than billing, so it has an outbox of its own.
+    let tables = Tables::default().schema("example_shop");
+    let shop = Inbox::builder(pool.clone())
+        .tables(tables.clone())
+        .migrate_on_start();
+    let relay = broker
+        .relay(shop)?
+        .build()
+        .await
+        .map_err(|error| error.to_string())?;
+    let destination = broker.destination(ORDERS).await?;
+    let mut placed = Ok(());
+    let placing = async {
+        for number in 1..=count {
+            place(&pool, &tables, &destination, &OrderPlaced::numbered(number)).await?;
+            if number.is_multiple_of(1000) {
+                println!("{number} of {count}");
+            }
         }
-        if number.is_multiple_of(1000) {
-            println!("{number} of {count}");
-        }
-    }
-    println!("{count} orders in {sent} messages, all confirmed");
+        until_sent(&pool).await
+    };
+    relay.run_until(async { placed = placing.await }).await;
+    placed.map_err(|error| {
+        format!("the shop's database has failed: {error}\n  help: produce them again")
+    })?;
+    println!("{count} orders are placed, and the broker has confirmed them");
     Ok(true)
 }
 
-async fn publish(
-    publisher: &dyn Publisher,
+/// Does nothing for an order that exists, so that a shop that was killed can be started again.
+async fn place(
+    pool: &PgPool,
+    tables: &Tables,
     destination: &str,
-    envelope: &Envelope,
-    order: &str,
-) -> Result<(), String> {
-    for tried in 1..=TRIES {
-        match publisher.publish(destination, envelope).await {
-            Ok(()) => return Ok(()),
-            Err(error @ PublishError::Unroutable { .. }) => {
-                return Err(format!(
-                    "{error}\n  help: start `cargo run -p billing -- consume` first, it makes the queue"
-                ));
-            }
-            Err(error) if tried == TRIES => {
-                return Err(format!(
-                    "{order} was not sent in {TRIES} tries: {}",
-                    with_causes(&error)
-                ));
-            }
-            Err(error) => {
-                eprintln!(
-                    "{order}, try {tried}: {}; trying again with the same id",
-                    with_causes(&error)
-                );
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        }
+    order: &OrderPlaced,
+) -> sqlx::Result<()> {
+    let mut tx = pool.begin().await?;
+    let new =
+        sqlx::query("INSERT INTO example_orders (order_id) VALUES ($1) ON CONFLICT DO NOTHING")
+            .bind(&order.order)
+            .execute(&mut *tx)
+            .await?;
+    if new.rows_affected() == 1 {
+        tx.publish(destination, order)
+            .key(&order.account)
+            .message_type("OrderPlaced")
+            .tables(tables)
+            .await?;
     }
-    Ok(())
+    tx.commit().await
 }
 
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text = format!("{text}: {cause}");
-        next = cause.source();
+/// A service would simply go on running. This one ends when its outbox is empty.
+async fn until_sent(pool: &PgPool) -> sqlx::Result<()> {
+    let mut told = None;
+    loop {
+        let (unsent, failure): (i64, Option<String>) = sqlx::query_as(
+            "SELECT count(*), max(failure) FROM example_shop.inbox_outbox WHERE status <> 'sent'",
+        )
+        .fetch_one(pool)
+        .await?;
+        if unsent == 0 {
+            return Ok(());
+        }
+        if let Some(failure) = failure.filter(|failure| told.as_ref() != Some(failure)) {
+            eprintln!(
+                "{unsent} orders wait in the outbox: {failure}\n  \
+                 help: they go out when the broker and `cargo run -p billing -- consume` run; Ctrl-C loses none"
+            );
+            told = Some(failure);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    text
 }

@@ -20,7 +20,10 @@ use crate::workload::{CONSUMER, OrderPlaced, Work, book, book_together, read};
 pub(crate) const TOGETHER: usize = 100;
 
 /// Runs as many workers as the setting says.
-async fn workers<F>(setting: &Setting, worker: impl Fn(PgPool, Arc<Work>) -> F) -> Result<Taken>
+pub(crate) async fn workers<F>(
+    setting: &Setting,
+    worker: impl Fn(PgPool, Arc<Work>) -> F,
+) -> Result<Taken>
 where
     F: Future<Output = Result<()>> + Send + 'static,
 {
@@ -36,7 +39,7 @@ where
 }
 
 /// Claims; `false`: a duplicate.
-async fn claim(conn: &mut PgConnection, id: &str) -> Result<bool> {
+pub(crate) async fn claim(conn: &mut PgConnection, id: &str) -> Result<bool> {
     let claimed = sqlx::query(
         "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ($1, $2) \
          ON CONFLICT DO NOTHING",

@@ -135,7 +135,8 @@ impl Database {
     /// Brings the tables to where every run begins, with nothing left to write for the server.
     pub(crate) async fn empty(&mut self) -> Result<()> {
         let fill = format!(
-            "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages; \
+            "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages, \
+             inbox_outbox; \
              INSERT INTO accounts SELECT n, 0 FROM generate_series(0, {ACCOUNTS} - 1) n"
         );
         self.admin

@@ -15,6 +15,7 @@ mod line;
 mod messages;
 mod network;
 mod options;
+mod outbox;
 mod pgbench;
 mod preloaded;
 mod progress;
@@ -142,6 +143,14 @@ async fn bench(options: &Options) -> Result<()> {
             let (rates, latencies) = webhooks::tables(&mut database, options, *path).await?;
             document.table(&rates);
             document.table(&latencies);
+        }
+    }
+    if options.has(Part::Outbox) {
+        document.section("Outbox", outbox::ABOUT);
+        for path in &paths {
+            document.table(&outbox::handlers::table(&mut database, options, *path).await?);
+            document.table(&outbox::backlog::table(&mut database, options, *path).await?);
+            document.table(&outbox::idle::table(&mut database, options, *path).await?);
         }
     }
     if options.has(Part::Backlog) {

@@ -16,11 +16,12 @@ pub(crate) enum Part {
     Brokers,
     Stored,
     Webhooks,
+    Outbox,
     Backlog,
 }
 
 impl Part {
-    const ALL: [(&'static str, Self); 8] = [
+    const ALL: [(&'static str, Self); 9] = [
         ("messages", Self::Messages),
         ("duplicates", Self::Duplicates),
         ("sqlite", Self::Sqlite),
@@ -28,6 +29,7 @@ impl Part {
         ("brokers", Self::Brokers),
         ("stored", Self::Stored),
         ("webhooks", Self::Webhooks),
+        ("outbox", Self::Outbox),
         ("backlog", Self::Backlog),
     ];
 

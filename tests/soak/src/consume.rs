@@ -30,6 +30,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::database::Engine;
 use crate::message::{Act, PARCELS, PLACES, Task};
+use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
 
 /// How often the tally is told, when it has changed.
@@ -42,10 +43,12 @@ const GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Duty {
     pub(crate) engine: Engine,
+    /// Its place in the chain; `None`: it has the three inboxes.
+    pub(crate) service: Option<Service>,
     /// The database's address, or the path of its file.
     pub(crate) database: String,
     pub(crate) amqp: String,
-    /// The queues of [`PLACES`], in their order.
+    /// The queues of [`PLACES`] or of the chain, in their order.
     pub(crate) queues: Vec<String>,
     /// While this file exists, the partner does not answer.
     pub(crate) partner_away: PathBuf,
@@ -245,6 +248,9 @@ on_each_database! {
     }
 
     pub(super) async fn run(pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
+        if let Some(service) = process.duty.service {
+            return serve::<Db>(service, pool, process, stop).await;
+        }
         let several = async {
             let builder = process.inbox(&pool, |name| !["transfers", PARCELS].contains(&name));
             process
@@ -289,6 +295,28 @@ on_each_database! {
             Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "not built"),
         }
     }
+}
+
+/// Runs a service of the chain.
+async fn serve<Db: Services>(
+    service: Service,
+    pool: sqlx::Pool<Db>,
+    process: Arc<Process>,
+    stop: Stop,
+) {
+    let Duty { amqp, queues, .. } = &process.duty;
+    let inbox = process.configure(process.inbox(&pool, |_| false));
+    let inbox = match Db::configure(service, inbox, amqp, queues).build().await {
+        Ok(inbox) => inbox,
+        Err(error) => return tracing::warn!(error = &error as &dyn std::error::Error, "not built"),
+    };
+    let until_stopped = async {
+        tokio::select! {
+            _ = stop => {}
+            () = Db::place_orders(&pool, &queues[0]), if service == Service::Orders => {}
+        }
+    };
+    inbox.run_until(until_stopped).await;
 }
 
 /// The process, from its start to its orderly end.

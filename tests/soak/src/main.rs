@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the run.
 
+mod chain;
 mod consume;
 mod counts;
 mod database;
@@ -13,6 +14,7 @@ mod producer;
 mod progress;
 mod run;
 mod servers;
+mod services;
 mod table;
 mod tally;
 mod verdict;

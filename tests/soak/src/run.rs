@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures_util::future::{join_all, join4};
+use futures_util::future::join_all;
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{Sandbox, environment, unique};
@@ -14,6 +14,7 @@ use inbox_runtime::testing::Patience;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::chain::Chain;
 use crate::consume::Duty;
 use crate::counts::{Counts, Happened};
 use crate::database::{Engine, SoakDatabase};
@@ -66,6 +67,7 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     let amqp = broker.url("AMQP_URL");
 
     let mut run = Run::<Db>::prepare(options, &amqp, &counts).await;
+    let chain = Chain::<Db>::prepare(&run.fleet.duty).await;
     let log_file = run.fleet.log_file().to_owned();
     let progress = tokio::spawn(progress::show(Db::ENGINE, Arc::clone(&counts)));
 
@@ -81,7 +83,7 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     }));
     let partner_away = &run.fleet.duty.partner_away;
     std::fs::write(partner_away, "").expect("the partner cannot go away");
-    let mut messages = run.under_fire(options, victims).await;
+    let mut messages = run.under_fire(options, victims, &chain).await;
     run.in_the_world(options, &mut messages).await;
     std::fs::remove_file(partner_away).expect("the partner cannot come back");
     let mut left = run.work_off(&messages).await;
@@ -93,6 +95,7 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
         left = run.work_off(&messages).await;
         verdict = judge(&run.sandbox, &messages).await;
     }
+    chain.work_off(&mut verdict).await;
     verdict.wrong.append(&mut left);
     verdict.wrong.append(&mut counts.now().surprises);
     Db::assert_clean(&run.sandbox.pool).await;
@@ -138,6 +141,7 @@ impl<Db: SoakDatabase> Run<Db> {
         let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
         let duty = Duty {
             engine: Db::ENGINE,
+            service: None,
             database: sandbox.url.clone(),
             amqp: amqp.to_owned(),
             queues: names.clone(),
@@ -159,7 +163,12 @@ impl<Db: SoakDatabase> Run<Db> {
     }
 
     /// Produces while processes and servers die. All servers run at the end, and no process.
-    async fn under_fire(&self, options: &Options, victims: Vec<Victim>) -> Vec<Message> {
+    async fn under_fire(
+        &self,
+        options: &Options,
+        victims: Vec<Victim>,
+        chain: &Chain<Db>,
+    ) -> Vec<Message> {
         let mut rng = Rng::with_seed(options.seed);
         let time = options.time_for_each();
         let (over, end) = watch::channel(false);
@@ -180,9 +189,9 @@ impl<Db: SoakDatabase> Run<Db> {
             tokio::time::sleep(time).await;
             over.send_replace(true);
         };
-        let (messages, _, _, ()) =
-            join4(messages, join_all(servers), join_all(processes), timer).await;
-        messages
+        let processes = join_all(processes);
+        let chain = chain.live_and_die(rng.fork(), end.clone());
+        tokio::join!(messages, join_all(servers), processes, chain, timer).0
     }
 
     /// Produces more while the [`World`] strikes. Nobody kills a process now, for a new one would hide what an old one

@@ -60,6 +60,7 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count("failures counted after success", &|of| {
         number(of.verdict.counted_late)
     });
+    count("orders through the chain", &|of| number(of.verdict.chained));
     count("lost", &|of| number(of.verdict.lost.len()));
     count("doubled", &|of| number(of.verdict.doubled.len()));
     count("otherwise wrong", &|of| number(of.verdict.wrong.len()));

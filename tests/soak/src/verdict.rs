@@ -14,6 +14,8 @@ type Key = (String, String);
 pub(crate) struct Verdict {
     /// Bookings.
     pub(crate) processed: usize,
+    /// Orders that the chain of services has placed.
+    pub(crate) chained: usize,
     /// Dead letters by their reasons.
     pub(crate) dead: BTreeMap<String, usize>,
     /// Failures of a copy that were counted when another one had succeeded already. Nobody needs the count any more.

@@ -1,24 +1,30 @@
 //! What the example needs of a broker.
 
 use async_trait::async_trait;
-use inbox_runtime::{InboxBuilder, Publisher, Source};
+use inbox_runtime::{InboxBuilder, Source};
 use sqlx::Postgres;
 
-/// The queue, the topic, or the subject of this example.
+/// The queues, topics or subjects of this example. They are the names of its sources too.
 pub(crate) const ORDERS: &str = "inbox-example.orders";
+pub(crate) const CHARGES: &str = "inbox-example.charges";
 
-/// The consumer of the stream, or the group of the topic.
+/// The consumer of a stream, or the group of a topic.
 pub(super) const CONSUMER: &str = "billing";
 
 pub(super) type Builder = InboxBuilder<Postgres>;
 
 #[async_trait(?Send)]
 pub(crate) trait Broker {
-    /// Consumes the orders, from a queue, topic or stream that is made where there is none.
-    async fn source(&self, inbox: Builder) -> Result<Builder, String>;
+    /// Consumes these queues, topics or streams, and makes those that are missing.
+    async fn sources(&self, inbox: Builder, names: &[&str]) -> Result<Builder, String>;
 
-    /// What sends the orders, and its destination.
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String>;
+    /// Sends the outbox to this broker.
+    fn relay(&self, inbox: Builder) -> Result<Builder, String>;
+
+    /// What its publisher calls a queue.
+    async fn destination(&self, name: &str) -> Result<String, String> {
+        Ok(name.to_owned())
+    }
 }
 
 /// An address that can never work is not tried again and again.

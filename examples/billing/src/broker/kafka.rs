@@ -1,8 +1,8 @@
-//! The orders in a topic of Kafka, whose client is a library in C: nobody builds it who does not want it.
+//! The messages in a topic of Kafka, whose client is a library in C: nobody builds it who does not want it.
 
 use async_trait::async_trait;
+use inbox_runtime::BoxError;
 use inbox_runtime::brokers::Kafka;
-use inbox_runtime::{BoxError, Publisher};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
@@ -15,24 +15,27 @@ pub(super) struct OnKafka;
 
 #[async_trait(?Send)]
 impl Broker for OnKafka {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
         let brokers = brokers()?;
-        // So soon the others take over from a consumer that was killed; Kafka's own default is 45 s.
-        let topic = Kafka::new(brokers.as_str())
-            .topic(ORDERS)
-            .group(CONSUMER)
-            .set("session.timeout.ms", "6000");
-        works(&topic, "KAFKA_BROKERS")?;
-        make_topic(&brokers)
-            .await
-            .map_err(|error| format!("the topic `{ORDERS}` was not made: {error}"))?;
-        Ok(inbox.source("orders", topic))
+        for &name in names {
+            // So soon the others take over from a consumer that was killed; Kafka's own default is 45 s.
+            let topic = Kafka::new(brokers.as_str())
+                .topic(name)
+                .group(format!("{CONSUMER}.{name}"))
+                .set("session.timeout.ms", "6000");
+            works(&topic, "KAFKA_BROKERS")?;
+            make_topic(&brokers, name)
+                .await
+                .map_err(|error| format!("the topic `{name}` was not made: {error}"))?;
+            inbox = inbox.source(name, topic);
+        }
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let cluster = Kafka::new(brokers()?);
         works(&cluster.topic(ORDERS).group(CONSUMER), "KAFKA_BROKERS")?;
-        Ok((Box::new(cluster.publisher()), ORDERS.to_owned()))
+        Ok(inbox.relay(cluster.publisher()))
     }
 }
 
@@ -41,11 +44,11 @@ fn brokers() -> Result<String, String> {
 }
 
 /// With as many partitions as two processes of the example can share.
-async fn make_topic(brokers: &str) -> Result<(), BoxError> {
+async fn make_topic(brokers: &str, name: &str) -> Result<(), BoxError> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers);
     let admin: AdminClient<DefaultClientContext> = config.create()?;
-    let topic = NewTopic::new(ORDERS, 4, TopicReplication::Fixed(1));
+    let topic = NewTopic::new(name, 4, TopicReplication::Fixed(1));
     let made = admin.create_topics([&topic], &AdminOptions::new()).await?;
     for one in made {
         match one {

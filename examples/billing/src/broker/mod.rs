@@ -10,7 +10,7 @@ mod redis;
 mod sqs;
 mod webhooks;
 
-pub(crate) use common::{Broker, ORDERS};
+pub(crate) use common::{Broker, CHARGES, ORDERS};
 
 /// What `--broker` takes.
 pub(crate) const NAMES: &str = "\

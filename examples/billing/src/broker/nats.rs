@@ -1,15 +1,12 @@
-//! The orders in a stream of NATS JetStream.
+//! The messages in a stream of NATS JetStream.
 
 use async_trait::async_trait;
+use inbox_runtime::BoxError;
 use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
-use inbox_runtime::{BoxError, Publisher};
 use serde_json::json;
 
-use super::common::{Broker, Builder, CONSUMER, ORDERS, works};
+use super::common::{Broker, Builder, CONSUMER, works};
 use crate::environment;
-
-/// The stream that keeps the subject.
-const STREAM: &str = "inbox-example";
 
 /// How long JetStream keeps a message: no longer than the inbox remembers its id.
 const KEPT_FOR_HOURS: u64 = 24;
@@ -18,22 +15,26 @@ pub(super) struct OnNats;
 
 #[async_trait(?Send)]
 impl Broker for OnNats {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
         let url = nats_url()?;
-        let stream = Nats::new(url.as_str())
-            .consumer(STREAM, CONSUMER)
-            .declare(ConsumerDeclaration::new());
-        works(&stream, "NATS_URL")?;
-        make_stream(&url)
-            .await
-            .map_err(|error| format!("the stream `{STREAM}` was not made: {error}"))?;
-        Ok(inbox.source("orders", stream))
+        for &subject in names {
+            let name = subject.replace('.', "-");
+            let stream = Nats::new(url.as_str())
+                .consumer(&name, CONSUMER)
+                .declare(ConsumerDeclaration::new());
+            works(&stream, "NATS_URL")?;
+            make_stream(&url, &name, subject)
+                .await
+                .map_err(|error| format!("the stream `{name}` was not made: {error}"))?;
+            inbox = inbox.source(subject, stream);
+        }
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let broker = Nats::new(nats_url()?);
-        works(&broker.consumer(STREAM, CONSUMER), "NATS_URL")?;
-        Ok((Box::new(broker.publisher()), ORDERS.to_owned()))
+        works(&broker.consumer("any", CONSUMER), "NATS_URL")?;
+        Ok(inbox.relay(broker.publisher()))
     }
 }
 
@@ -42,7 +43,7 @@ fn nats_url() -> Result<String, String> {
 }
 
 /// A stream belongs to those who run the server, and most of them have a tool for it; here it is one request.
-async fn make_stream(url: &str) -> Result<(), BoxError> {
+async fn make_stream(url: &str, name: &str, subject: &str) -> Result<(), BoxError> {
     let server: async_nats::ServerAddr = url.parse()?;
     let mut options = async_nats::ConnectOptions::new();
     // The client itself does not look for them in the URL.
@@ -51,15 +52,15 @@ async fn make_stream(url: &str) -> Result<(), BoxError> {
     }
     let client = options.connect(server).await?;
     let stream = json!({
-        "name": STREAM,
-        "subjects": [ORDERS],
+        "name": name,
+        "subjects": [subject],
         "retention": "limits",
         "storage": "file",
         "num_replicas": 1,
         "max_age": KEPT_FOR_HOURS * 3_600 * 1_000_000_000,
     });
     // The same settings again are no error.
-    let subject = format!("$JS.API.STREAM.CREATE.{STREAM}");
+    let subject = format!("$JS.API.STREAM.CREATE.{name}");
     let answer = client.request(subject, stream.to_string().into()).await?;
     let answer: serde_json::Value = serde_json::from_slice(&answer.payload)?;
     match answer.get("error") {

@@ -1,7 +1,6 @@
-//! The orders in a queue of RabbitMQ.
+//! The messages in a queue of RabbitMQ.
 
 use async_trait::async_trait;
-use inbox_runtime::Publisher;
 use inbox_runtime::brokers::{QueueKind, RabbitMq};
 
 use super::common::{Broker, Builder, ORDERS, works};
@@ -11,15 +10,17 @@ pub(super) struct OnRabbitMq;
 
 #[async_trait(?Send)]
 impl Broker for OnRabbitMq {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
-        let queue = rabbitmq()?.queue(ORDERS).declare(QueueKind::Classic);
-        Ok(inbox.source("orders", queue))
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
+        for &name in names {
+            inbox = inbox.source(name, rabbitmq()?.queue(name).declare(QueueKind::Classic));
+        }
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let broker = rabbitmq()?;
         works(&broker.queue(ORDERS), "AMQP_URL")?;
-        Ok((Box::new(broker.publisher()), ORDERS.to_owned()))
+        Ok(inbox.relay(broker.publisher()))
     }
 }
 

@@ -1,7 +1,6 @@
-//! The orders in a stream of Redis.
+//! The messages in a stream of Redis.
 
 use async_trait::async_trait;
-use inbox_runtime::Publisher;
 use inbox_runtime::brokers::Redis;
 
 use super::common::{Broker, Builder, CONSUMER, ORDERS, works};
@@ -11,14 +10,17 @@ pub(super) struct OnRedis;
 
 #[async_trait(?Send)]
 impl Broker for OnRedis {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
-        Ok(inbox.source("orders", redis()?.stream(ORDERS, CONSUMER)))
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
+        for &name in names {
+            inbox = inbox.source(name, redis()?.stream(name, CONSUMER));
+        }
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let broker = redis()?;
         works(&broker.stream(ORDERS, CONSUMER), "REDIS_URL")?;
-        Ok((Box::new(broker.publisher()), ORDERS.to_owned()))
+        Ok(inbox.relay(broker.publisher()))
     }
 }
 

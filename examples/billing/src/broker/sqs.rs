@@ -1,28 +1,32 @@
-//! The orders in a queue of an emulator of SQS, so that the example needs no account.
+//! The messages in a queue of an emulator of SQS, so that the example needs no account.
 
 use async_trait::async_trait;
 use aws_sdk_sqs::config::{Credentials, Region};
 use aws_sdk_sqs::error::DisplayErrorContext;
 use aws_sdk_sqs::types::QueueAttributeName;
 use aws_sdk_sqs::{Client, Config};
-use inbox_runtime::Publisher;
 use inbox_runtime::brokers::Sqs;
 
-use super::common::{Broker, Builder, ORDERS};
+use super::common::{Broker, Builder};
 use crate::environment;
 
 pub(super) struct OnSqs;
 
 #[async_trait(?Send)]
 impl Broker for OnSqs {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
-        let (sqs, url) = make_queue().await?;
-        Ok(inbox.source("orders", sqs.queue(url)))
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
+        for &name in names {
+            inbox = inbox.source(name, Sqs::new(client()?).queue(make_queue(name).await?));
+        }
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
-        let (sqs, url) = make_queue().await?;
-        Ok((Box::new(sqs.publisher()), url))
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
+        Ok(inbox.relay(Sqs::new(client()?).publisher()))
+    }
+
+    async fn destination(&self, name: &str) -> Result<String, String> {
+        make_queue(name).await
     }
 }
 
@@ -38,12 +42,12 @@ fn client() -> Result<Client, String> {
 }
 
 /// Also returns the URL of one that exists.
-async fn make_queue() -> Result<(Sqs, String), String> {
-    let (client, name) = (client()?, ORDERS.replace('.', "-"));
+async fn make_queue(name: &str) -> Result<String, String> {
+    let (client, name) = (client()?, name.replace('.', "-"));
     let request = client.create_queue().queue_name(&name);
     // So soon the messages of a consumer that was killed come again; SQS's own default is 30 s.
     let request = request.attributes(QueueAttributeName::VisibilityTimeout, "6");
     let made = request.send().await.map_err(DisplayErrorContext);
     let made = made.map_err(|error| format!("the queue `{name}` was not made: {error}"))?;
-    Ok((Sqs::new(client), made.queue_url.unwrap_or_default()))
+    Ok(made.queue_url.unwrap_or_default())
 }

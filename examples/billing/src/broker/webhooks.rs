@@ -1,9 +1,10 @@
-//! The orders as signed requests, without a broker: `produce` waits for `consume` to answer each.
+//! The messages as signed requests, without a broker: the relay posts them, and a 2xx is its confirm.
 
 use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -15,7 +16,7 @@ use inbox_runtime::{BoxError, Envelope, PublishError, Publisher};
 use sha2::Sha256;
 use tokio::net::TcpListener;
 
-use super::common::{Broker, Builder, ORDERS, works};
+use super::common::{Broker, Builder, works};
 use crate::environment;
 
 const TYPE_HEADER: &str = "webhook-type";
@@ -24,26 +25,33 @@ pub(super) struct OnWebhooks;
 
 #[async_trait(?Send)]
 impl Broker for OnWebhooks {
-    async fn source(&self, inbox: Builder) -> Result<Builder, String> {
-        let address = address()?;
-        let hook = Webhook::new(format!("/{ORDERS}"), StandardWebhooks::new(secret()?))
-            .type_header(TYPE_HEADER)
-            .redelivery_window(Duration::from_hours(24));
-        works(&hook, "WEBHOOK_SECRET")?;
+    async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
+        let (address, mut router) = (address()?, Router::new());
+        for &name in names {
+            let hook = Webhook::new(format!("/{name}"), StandardWebhooks::new(secret()?))
+                .type_header(TYPE_HEADER)
+                .redelivery_window(Duration::from_hours(24));
+            works(&hook, "WEBHOOK_SECRET")?;
+            router = router.merge(hook.router());
+            inbox = inbox.source(name, hook);
+        }
         let listener = TcpListener::bind(&address)
             .await
             .map_err(|error| format!("WEBHOOK_ADDRESS: cannot listen at `{address}`: {error}"))?;
-        tokio::spawn(serve(listener, hook.router(), pending()));
-        Ok(inbox.source("orders", hook))
+        tokio::spawn(serve(listener, router, pending()));
+        Ok(inbox)
     }
 
-    async fn publisher(&self) -> Result<(Box<dyn Publisher>, String), String> {
-        let url = format!("http://{}/{ORDERS}", address()?);
+    fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let key = BASE64_STANDARD
             .decode(secret()?.trim_start_matches("whsec_"))
             .map_err(|_| "WEBHOOK_SECRET is not `whsec_` and base64")?;
         let client = Client::builder(TokioExecutor::new()).build_http();
-        Ok((Box::new(Sender { client, key }), url))
+        Ok(inbox.relay(Sender { client, key }))
+    }
+
+    async fn destination(&self, name: &str) -> Result<String, String> {
+        Ok(format!("http://{}/{name}", address()?))
     }
 }
 

@@ -92,7 +92,7 @@ impl JetStreamPublisher {
 }
 
 fn checked_headers(subject: &str, envelope: &Envelope) -> Result<HeaderMap, Unpublished> {
-    if subject.contains(['*', '>']) || subject.contains(char::is_whitespace) {
+    if subject.is_empty() || subject.contains(['*', '>']) || subject.contains(char::is_whitespace) {
         let problem =
             "a subject to publish to has no wildcards and no white space: name the very subject";
         return Err(Unpublished::Invalid(problem.to_owned()));

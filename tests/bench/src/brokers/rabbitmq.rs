@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::stream::TryStreamExt as _;
-use inbox_runtime::brokers::{RabbitMq as Server, RabbitMqSource};
+use inbox_runtime::brokers::{RabbitMq as Server, RabbitMqPublisher, RabbitMqSource};
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
@@ -28,6 +28,29 @@ pub(crate) struct RabbitMq {
 }
 
 impl RabbitMq {
+    /// A publisher that is connected and has its channels open, and a new empty queue for it.
+    pub(crate) async fn publisher(&mut self) -> Result<(RabbitMqPublisher, String)> {
+        let publisher = Server::new(&self.url).publisher();
+        self.fill(&*Work::of(0)?).await?;
+        let warm_up = Work::of(200)?;
+        publish(
+            &publisher,
+            &self.queue,
+            warm_up.messages().iter().map(Cow::Borrowed),
+        )
+        .await?;
+        self.fill(&*Work::of(0)?).await?;
+        Ok((publisher, self.queue.clone()))
+    }
+
+    /// Deletes the queue, which must have so many messages.
+    pub(crate) async fn check_holds(&mut self, expected: usize) -> Result<()> {
+        match self.delete().await? as usize {
+            found if found == expected => Ok(()),
+            found => Err(format!("{found} messages are in the queue, not {expected}").into()),
+        }
+    }
+
     /// How many messages it had.
     async fn delete(&mut self) -> Result<u32> {
         Ok(self
@@ -120,10 +143,6 @@ impl Broker for RabbitMq {
     }
 
     async fn check_empty(&mut self) -> Result<()> {
-        let left = self.delete().await?;
-        if left > 0 {
-            return Err(format!("{left} messages are left in the queue").into());
-        }
-        Ok(())
+        self.check_holds(0).await
     }
 }

@@ -1103,7 +1103,7 @@ async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
     publisher.publish(&topic.name, &event).await.unwrap();
     let large = Envelope::new(vec![b'x'; 10_000]);
     let error = publisher.publish(&topic.name, &large).await.unwrap_err();
-    assert!(matches!(error, PublishError::Refused { .. }), "{error:?}");
+    assert!(matches!(error, PublishError::Invalid { .. }), "{error:?}");
     let error = publisher.publish("no-such-topic", &sent).await.unwrap_err();
     assert!(
         matches!(error, PublishError::Unroutable { .. }),

@@ -9,6 +9,7 @@ mod nats;
 mod rabbitmq;
 mod rabbitmq_queues;
 mod redis;
+mod relay;
 mod scene;
 mod senders;
 mod sqs;

@@ -1008,12 +1008,12 @@ async fn a_publisher_waits_until_the_message_is_stored() {
         ),
         (String::new(), order("m-2"), "subject"),
     ] {
-        let Err(PublishError::Failed { source, .. }) =
+        let Err(PublishError::Invalid { reason, .. }) =
             publisher.publish(&destination, &message).await
         else {
             panic!("{says}: published");
         };
-        assert!(source.to_string().contains(says), "{says}: {source}");
+        assert!(reason.contains(says), "{says}: {reason}");
     }
     let wrong = Nats::new("nats://127.0.0.1:1")
         .publisher()

@@ -306,8 +306,8 @@ on_each_database! {
                 .serve(charge::handler())
         };
         let refused = builder().build().await.unwrap_err();
-        assert_eq!(refused.problems().len(), 6, "{refused}");
-        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays"] {
+        assert_eq!(refused.problems().len(), 8, "{refused}");
+        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays", "inbox_outbox", "inbox_steps"] {
             assert_reported(&refused, &[table, "does not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());

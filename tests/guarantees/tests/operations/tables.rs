@@ -80,6 +80,8 @@ on_each_database! {
             .messages("\u{2026}wartet")
             .locks("In Use")
             .replays("Noch einmal")
+            .outbox("Out Box")
+            .steps("Schritt für Schritt")
             .migrations("In Box 2");
         used(tables, quoted::<Db>).await;
     }
@@ -97,6 +99,8 @@ on_each_database! {
                 Tables::default().messages(name),
                 Tables::default().locks(name),
                 Tables::default().replays(name),
+                Tables::default().outbox(name),
+                Tables::default().steps(name),
                 Tables::default().migrations(name),
                 Tables::default().schema(name),
             ] {

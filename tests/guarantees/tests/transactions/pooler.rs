@@ -13,7 +13,7 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{
     Attempt, Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError,
-    PurgePolicy, RetryPolicy, Tables, Tx, inbox_handler,
+    PurgePolicy, RetryPolicy, Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgPool, Postgres, Row as _};
@@ -409,4 +409,46 @@ async fn statements_that_outlast_their_handlers_are_ended_and_counted() {
     all_acked(&broker).await;
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 2]);
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn call_and_publish(order: OrderPlaced, steps: Steps<Postgres>) -> Result<(), sqlx::Error> {
+    let key = steps
+        .run("call", async |key| Ok::<_, sqlx::Error>(key))
+        .await?;
+    let mut tx = steps.begin().await;
+    tx.publish("charges", &key)
+        .key(order.account)
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
+    let sandbox = Postgres::fresh(2).await;
+    let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
+    let (broker, next) = (MemoryBroker::new(), MemoryBroker::new());
+    for n in 1..=10 {
+        broker.publish_copies("orders", order(&format!("m-{n}")), 2);
+    }
+    let inbox = builder(pool.clone())
+        .concurrency(3)
+        .source("orders", broker.queue("orders"))
+        .register(call_and_publish::handler())
+        .relay(next.clone())
+        .behind_transaction_pooler();
+    let inbox = inbox.build().await.unwrap();
+    let monitor = inbox.monitor();
+    let running = Running::start(inbox);
+    all_acked(&broker).await;
+    eventually("all are sent", || async {
+        monitor.relay().unwrap().sent == 10
+    })
+    .await;
+    running.stop().await;
+    assert_eq!(
+        (next.queue_state("charges").ready, monitor.health().fault),
+        (10, None)
+    );
+    assert_untouched(&pool, &sandbox).await;
 }

@@ -1,0 +1,159 @@
+//! Exactly-once from end to end, in a world that loses confirms and answers.
+//!
+//! ```text
+//! cargo run -p chain
+//!
+//! shop ─► outbox, broker, inbox ─► billing ─► outbox, broker, inbox ─► receipts
+//!                                     └─► card service
+//! ```
+//!
+//! The services are in `services.rs`. `cargo run -p billing` has such a chain on PostgreSQL and real brokers.
+
+mod services;
+mod world;
+
+use std::path::Path;
+use std::time::Duration;
+
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{BoxError, Inbox, InboxBuilder, RetryPolicy};
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{AssertSqlSafe, Sqlite, SqlitePool};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::services::{Order, charge, place, write_receipt};
+use crate::world::{CardService, Network, Trouble};
+
+const ACCOUNTS: [&str; 3] = ["ada", "bob", "cleo"];
+const ORDERS: usize = 30;
+
+/// After this time something is wrong.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let folder = tempfile::tempdir()?;
+    let shop = Books::open(folder.path(), "orders").await?;
+    let billing = Books::open(folder.path(), "charges").await?;
+    let receipts = Books::open(folder.path(), "receipts").await?;
+    let (broker, trouble) = (MemoryBroker::new(), Trouble::default());
+    let card = CardService::new(trouble.clone());
+    let network = || Network(broker.clone(), trouble.clone());
+
+    let services = [
+        shop.inbox().relay(network()),
+        billing
+            .inbox()
+            .source("orders", broker.queue("orders"))
+            .register(charge::handler())
+            .state(card.clone())
+            .state(trouble.clone())
+            .relay(network()),
+        receipts
+            .inbox()
+            .source("charges", broker.queue("charges"))
+            .register(write_receipt::handler()),
+    ];
+    let (stop, mut running) = (watch::Sender::new(()), Vec::new());
+    for service in services {
+        let mut stopped = stop.subscribe();
+        let inbox = service.build().await?;
+        running.push(tokio::spawn(
+            inbox.run_until(async move { drop(stopped.changed().await) }),
+        ));
+    }
+
+    println!("{ORDERS} orders go from the shop through billing to their receipts.");
+    for (number, account) in (1..).zip(ACCOUNTS.iter().cycle().take(ORDERS)) {
+        let account = (*account).to_owned();
+        place(
+            &shop.pool,
+            &Order {
+                number,
+                account,
+                cents: 100 * number,
+            },
+        )
+        .await?;
+    }
+    timeout(PATIENCE, receipts.until_full()).await??;
+    drop(stop);
+    for service in running {
+        service.await?;
+    }
+
+    println!("\nOn the way:");
+    trouble.report();
+    check([&shop, &billing, &receipts], card.payments()).await
+}
+
+async fn check(books: [&Books; 3], payments: usize) -> Result<(), BoxError> {
+    let mut is_right = payments == ORDERS;
+    for account in ACCOUNTS {
+        println!("\n{account}");
+        let orders = books[0].numbers(account).await?;
+        for book in books {
+            let numbers = book.numbers(account).await?;
+            println!("  {:<9} {numbers:?}", book.table);
+            is_right &= numbers == orders;
+        }
+    }
+    if !is_right {
+        return Err(format!("the books differ; the card service has {payments} payments").into());
+    }
+    println!(
+        "\nEvery order has one payment, one charge and one receipt, in the order of its account."
+    );
+    Ok(())
+}
+
+/// The database of one service. Its table has no unique key: nothing but the inbox prevents a second row.
+struct Books {
+    pool: SqlitePool,
+    table: &'static str,
+}
+
+impl Books {
+    async fn open(folder: &Path, table: &'static str) -> sqlx::Result<Self> {
+        let file = SqliteConnectOptions::new()
+            .filename(folder.join(table))
+            .create_if_missing(true)
+            .journal_mode(SqliteJournalMode::Wal);
+        let pool = SqlitePool::connect_with(file).await?;
+        let create =
+            format!("CREATE TABLE {table} (number INTEGER, account TEXT, payment INTEGER)");
+        sqlx::raw_sql(AssertSqlSafe(create)).execute(&pool).await?;
+        Ok(Self { pool, table })
+    }
+
+    /// In a hurry, for the sake of the show.
+    fn inbox(&self) -> InboxBuilder<Sqlite> {
+        let moment = Duration::from_millis(20);
+        Inbox::builder(self.pool.clone())
+            .migrate_on_start()
+            .poll_interval(moment)
+            .retry(RetryPolicy::default().first_delay(moment))
+    }
+
+    /// The orders of an account, as they were booked.
+    async fn numbers(&self, account: &str) -> sqlx::Result<Vec<i64>> {
+        let select = format!(
+            "SELECT number FROM {} WHERE account = ? ORDER BY rowid",
+            self.table
+        );
+        sqlx::query_scalar(AssertSqlSafe(select))
+            .bind(account)
+            .fetch_all(&self.pool)
+            .await
+    }
+
+    async fn until_full(&self) -> sqlx::Result<()> {
+        for account in ACCOUNTS {
+            while self.numbers(account).await?.len() < ORDERS / ACCOUNTS.len() {
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! Three services, each with a database of its own. This is all that their authors write.
+
+use inbox_runtime::{HandlerError, Publish as _, State, Steps, Tx, inbox_handler};
+use serde::{Deserialize, Serialize};
+use sqlx::{Sqlite, SqlitePool};
+
+use crate::world::{CardService, Payment, Trouble};
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Order {
+    pub(crate) number: i64,
+    pub(crate) account: String,
+    pub(crate) cents: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Charged {
+    order: i64,
+    account: String,
+    payment: Payment,
+}
+
+/// The shop: an order and its message are committed together. No inbox runs here, only a relay.
+pub(crate) async fn place(shop: &SqlitePool, order: &Order) -> sqlx::Result<()> {
+    let mut tx = shop.begin().await?;
+    sqlx::query("INSERT INTO orders (number, account) VALUES (?, ?)")
+        .bind(order.number)
+        .bind(&order.account)
+        .execute(&mut *tx)
+        .await?;
+    tx.publish("orders", order).key(&order.account).await?;
+    tx.commit().await
+}
+
+/// Billing: calls the card service, then books and tells of it. Stored, so that order survives failures.
+#[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
+pub(crate) async fn charge(
+    order: Order,
+    steps: Steps<Sqlite>,
+    State(card): State<CardService>,
+    State(trouble): State<Trouble>,
+) -> Result<(), HandlerError> {
+    let payment = steps
+        .run("charge", |key| card.charge(key, order.cents))
+        .await?;
+
+    let mut tx = steps.begin().await;
+    sqlx::query("INSERT INTO charges (number, account, payment) VALUES (?, ?, ?)")
+        .bind(order.number)
+        .bind(&order.account)
+        .bind(payment.number)
+        .execute(&mut *tx)
+        .await?;
+    let charged = Charged {
+        order: order.number,
+        account: order.account,
+        payment,
+    };
+    tx.publish("charges", &charged)
+        .key(&charged.account)
+        .await?;
+    trouble.strike("a transaction of billing failed after the call")
+}
+
+/// Receipts: the end of the chain.
+#[inbox_handler(consumer = "receipts", order_by = "payload:/account")]
+pub(crate) async fn write_receipt(charged: Charged, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO receipts (number, account, payment) VALUES (?, ?, ?)")
+        .bind(charged.order)
+        .bind(&charged.account)
+        .bind(charged.payment.number)
+        .execute(&mut *tx)
+        .await?;
+    Ok(())
+}

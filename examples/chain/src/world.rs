@@ -1,0 +1,89 @@
+//! What the services cannot choose: a network that loses answers, and another company's card service.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{Envelope, HandlerError, PublishError, Publisher};
+use serde::{Deserialize, Serialize};
+
+/// Each thing that can go wrong does so every so many times.
+const EVERY: u32 = 6;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Counts the chances of each kind of trouble.
+#[derive(Clone, Default)]
+pub(crate) struct Trouble(Arc<Mutex<BTreeMap<&'static str, u32>>>);
+
+impl Trouble {
+    pub(crate) fn strike(&self, what: &'static str) -> Result<(), HandlerError> {
+        let mut chances = lock(&self.0);
+        let chance = chances.entry(what).or_default();
+        *chance += 1;
+        if chance.is_multiple_of(EVERY) {
+            Err(what.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn report(&self) {
+        for (what, chances) in &*lock(&self.0) {
+            println!("{:>5} times {what}", chances / EVERY);
+        }
+    }
+}
+
+/// The way to the broker. A relay that gets no confirm cannot know that its message has arrived, and sends it again.
+pub(crate) struct Network(pub(crate) MemoryBroker, pub(crate) Trouble);
+
+#[async_trait]
+impl Publisher for Network {
+    async fn publish(&self, queue: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        self.0.publish(queue, envelope.clone());
+        let confirm = self
+            .1
+            .strike("the broker's confirm was lost, and a message sent twice");
+        confirm.map_err(|lost| PublishError::Failed {
+            destination: queue.to_owned(),
+            source: lost.into(),
+        })
+    }
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Payment {
+    pub(crate) number: i64,
+    cents: i64,
+}
+
+/// Takes the money once for each idempotency key, as payment providers do.
+#[derive(Clone)]
+pub(crate) struct CardService {
+    payments: Arc<Mutex<BTreeMap<String, Payment>>>,
+    trouble: Trouble,
+}
+
+impl CardService {
+    pub(crate) fn new(trouble: Trouble) -> Self {
+        let payments = Arc::default();
+        Self { payments, trouble }
+    }
+
+    pub(crate) async fn charge(&self, key: String, cents: i64) -> Result<Payment, HandlerError> {
+        let mut payments = lock(&self.payments);
+        let number = payments.len() as i64 + 1;
+        let payment = *payments.entry(key).or_insert(Payment { number, cents });
+        self.trouble
+            .strike("the card service took the money, and its answer was lost")?;
+        Ok(payment)
+    }
+
+    pub(crate) fn payments(&self) -> usize {
+        lock(&self.payments).len()
+    }
+}

@@ -1,0 +1,148 @@
+//! From an outbox through each broker into the next inbox: ids, trace and order arrive (W38), and a message that the
+//! broker will never take stops nothing (W37).
+
+use inbox_guarantees::{
+    Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
+};
+use inbox_runtime::brokers::{Nats, QueueKind, RabbitMq, Redis, Sqs};
+use inbox_runtime::{
+    Envelope, HandlerError, Inbox, MessageId, Publish as _, Publisher, Source, Tx, inbox_handler,
+};
+use serde_json::json;
+use sqlx::Sqlite;
+
+const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+#[inbox_handler(consumer = "receipts", on = "Charged")]
+async fn note(
+    number: i64,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+    envelope: Envelope,
+) -> Result<(), HandlerError> {
+    assert_eq!(envelope.correlation_id.as_deref(), Some("cart-7"));
+    assert_eq!(envelope.headers.get_str("traceparent"), Some(TRACEPARENT));
+    let booking =
+        sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', ?, ?)");
+    booking.bind(number).bind(id.as_str()).execute(tx).await?;
+    Ok(())
+}
+
+/// Each of `impossible` is a header and the size of a payload.
+async fn relays(
+    publisher: impl Publisher + 'static,
+    destination: &str,
+    source: impl Source,
+    impossible: &[(&str, usize)],
+) {
+    let (sender, receiver) = tokio::join!(Sqlite::fresh(3), Sqlite::fresh(3));
+    let (mut tx, mut ids) = (sender.pool.begin().await.unwrap(), Vec::new());
+    for &(header, bytes) in impossible {
+        let publishing = tx.publish_bytes(destination, vec![b'x'; bytes]);
+        publishing.header(header, "x").await.unwrap();
+    }
+    for number in 1..=5 {
+        let publishing = tx
+            .publish(destination, &number)
+            .key("acc-1")
+            .message_type("Charged");
+        let publishing = publishing
+            .correlation_id("cart-7")
+            .header("traceparent", TRACEPARENT);
+        ids.push(publishing.await.unwrap().to_string());
+    }
+    tx.commit().await.unwrap();
+
+    let inbox = Inbox::builder(receiver.pool.clone())
+        .source("charges", source)
+        .register(note::handler());
+    let inbox = Running::start(inbox.without_purge().build().await.unwrap());
+    let relay = Running::start(
+        Inbox::builder(sender.pool.clone())
+            .relay(publisher)
+            .build()
+            .await
+            .unwrap(),
+    );
+    eventually("all have arrived", || async {
+        receiver.ledger_total().await == 5
+    })
+    .await;
+    tokio::join!(inbox.stop(), relay.stop());
+    assert_eq!(
+        Sqlite::texts(&receiver.pool, "SELECT msg_id FROM ledger ORDER BY id").await,
+        ids
+    );
+    let unsent = "SELECT status || ': ' || failure FROM inbox_outbox WHERE status <> 'sent'";
+    let unsent = Sqlite::texts(&sender.pool, unsent).await;
+    let dead = unsent.iter().filter(|one| one.starts_with("dead: "));
+    assert_eq!(dead.count(), impossible.len(), "{unsent:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rabbitmq() {
+    let queue = rabbitmq::TestQueue::new(QueueKind::Quorum).await;
+    let publisher = RabbitMq::new(environment("AMQP_URL")).publisher();
+    // The server itself refuses the second: it reads routing keys in that header.
+    relays(
+        publisher,
+        &queue.name,
+        queue.source(),
+        &[(&"h".repeat(256), 1), ("CC", 1)],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kafka() {
+    let settings = [("max.message.bytes", "10000")];
+    let topic = kafka::TestTopic::on(&environment("KAFKA_BROKERS"), 2, &settings).await;
+    let impossible = [("h\0", 1), ("h", 20_000), ("h", 2_000_000)];
+    relays(
+        topic.publisher.clone(),
+        &topic.name,
+        topic.source(),
+        &impossible,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nats() {
+    let url = environment("NATS_URL");
+    let stream = nats::TestStream::on(&url, json!({ "max_msg_size": 10_000 }), json!({})).await;
+    let impossible = [("h h", 1), ("h", 20_000), ("h", 9_000_000)];
+    relays(
+        Nats::new(url).publisher(),
+        &stream.subject(),
+        stream.source(),
+        &impossible,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis() {
+    let stream = redis::TestStream::new().await;
+    relays(
+        Redis::new(&*stream.url).publisher(),
+        &stream.key,
+        stream.source(),
+        &[],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sqs() {
+    let queue =
+        sqs::TestQueue::new(&[("FifoQueue", "true"), ("MaximumMessageSize", "10000")]).await;
+    let impossible = [("h", 20_000), ("h", 2_000_000)];
+    relays(
+        Sqs::new(queue.client.clone()).publisher(),
+        &queue.url,
+        queue.source(),
+        &impossible,
+    )
+    .await;
+}

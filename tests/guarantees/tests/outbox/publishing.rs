@@ -1,0 +1,224 @@
+//! A message is in the outbox if its transaction commits, with what its writer said and what the message in hand passes on.
+
+use std::collections::HashMap;
+
+use inbox_guarantees::{OrderPlaced, TestDatabase as _, all_acked, bill, on_each_database, order};
+use inbox_runtime::{
+    Attempt, Batch, CAUSATION_ID, HandlerError, MessageId, Publish as _, PublishError, Tables, Tx,
+    inbox_handler,
+};
+use sqlx::{Postgres, Sqlite};
+
+use crate::scene::{HOUR, Scene, start};
+
+const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+on_each_database! {
+    /// Fails at its first attempt, and for good with `m-2`.
+    #[inbox_handler(consumer = "billing")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        let mut undone = tx.savepoint().await?;
+        undone.publish("charges", "undone").await?;
+        undone.rollback().await?;
+        let published = tx.publish("charges", &order).key("acc-1").message_type("Charged").header("tenant", "eu").await?;
+        bill!(Db, order, published, tx);
+        match (id.as_str(), attempt.0) {
+            ("m-2", _) => Err(HandlerError::reject("not for us")),
+            (_, 1) => Err("not yet".into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// C40, W38.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_attempt_that_commits_publishes_and_a_duplicate_does_not() {
+        let scene = Scene::<Db>::new().await;
+        let running = start(scene.inbox().register(charge::handler()).relay(scene.post.clone())).await;
+        let first = order("m-1").correlation_id("cart-7").header("traceparent", TRACEPARENT);
+        scene.broker.publish_repeated("orders", first, 2);
+        scene.broker.publish("orders", order("m-2"));
+        all_acked(&scene.broker).await;
+        scene.until_rows(1, "status = 'sent'").await;
+        running.stop().await;
+
+        assert_eq!(scene.count("inbox_outbox").await, 1);
+        let [(destination, sent)] = &scene.post.arrived()[..] else { panic!("{:?}", scene.post.arrived()) };
+        let id = sent.id.as_deref().unwrap();
+        assert_eq!(Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger").await, [id]);
+        assert_eq!((id.len(), &id[14..15]), (36, "7"), "{id} is no UUIDv7");
+        assert_eq!((&**destination, &sent.payload), ("charges", &order("").payload));
+        let properties = [&sent.key, &sent.message_type, &sent.content_type, &sent.correlation_id];
+        assert_eq!(properties.map(Option::as_deref), ["acc-1", "Charged", "application/json", "cart-7"].map(Some));
+        let headers = ["tenant", CAUSATION_ID, "traceparent"].map(|name| sent.headers.get_str(name));
+        assert_eq!(headers, ["eu", "m-1", TRACEPARENT].map(Some));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_transaction_of_the_application_publishes_any_bytes_if_it_commits() {
+        let scene = Scene::<Db>::new().await;
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        tx.publish("events", "rolled back").await.unwrap();
+        tx.rollback().await.unwrap();
+        // Large ones are read apart, and these do not fit into one round.
+        let payloads = [0, 1, 6 << 20, 40_000, 6 << 20, 6 << 20, 6 << 20, 2].map(|bytes| {
+            let mut payload = vec![fastrand::u8(..); bytes];
+            fastrand::fill(&mut payload[..bytes.min(1000)]);
+            payload
+        });
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        for payload in &payloads {
+            let key = "\0 is no text, and this is long ".repeat(20);
+            tx.publish_bytes("größe", payload.clone()).key(key).header("odd", &b"\xff\0"[..]).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+
+        let running = start(scene.relay()).await;
+        scene.until_rows(8, "status = 'sent'").await;
+        running.stop().await;
+        let arrived = scene.post.arrived();
+        assert!(arrived.iter().map(|(_, one)| &one.payload).eq(&payloads));
+        assert_eq!((&*arrived[0].0, arrived[0].1.headers.get("odd")), ("größe", Some(&b"\xff\0"[..])));
+    }
+}
+
+#[inbox_handler(consumer = "single")]
+async fn one_by_one(_: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> sqlx::Result<()> {
+    tx.publish("single", id.as_str()).await.map(drop)
+}
+
+#[inbox_handler(consumer = "batch", batch(max = 4))]
+async fn together(_: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    tx.publish("batch", "sum").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_message_of_a_shared_transaction_is_the_cause_of_its_own_and_a_batch_of_none() {
+    let scene = Scene::<Sqlite>::new().await;
+    for number in 1..=9 {
+        scene.broker.publish("orders", order(&format!("m{number}")));
+    }
+    let inbox = scene
+        .inbox()
+        .register(one_by_one::handler())
+        .register(together::handler());
+    let running = start(inbox.share_at_once().relay(scene.post.clone())).await;
+    all_acked(&scene.broker).await;
+    scene.until_rows(0, "status <> 'sent'").await;
+    running.stop().await;
+    assert!(scene.post.arrived().len() > 9);
+    for (destination, sent) in scene.post.arrived() {
+        let cause =
+            (destination == "single").then(|| serde_json::from_slice(&sent.payload).unwrap());
+        assert_eq!(sent.headers.get_str(CAUSATION_ID), cause);
+        assert_eq!(sent.correlation_id.as_deref(), cause);
+    }
+}
+
+#[inbox_handler(consumer = "billing", max_attempts = 1)]
+async fn to_nowhere(_: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    tx.publish("impossible", "x").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_known_never_to_go_out_is_refused_when_it_is_written() {
+    let scene = Scene::<Sqlite>::new().await;
+    let mut tx = Tx::begin(&scene.sandbox.pool).await.unwrap();
+    let no_json = HashMap::from([((1, 2), 3)]);
+    for (refused, word) in [
+        (tx.publish("", "x").await, "1 to 1000 bytes"),
+        (tx.publish("events", &no_json).await, "key must be a string"),
+        (
+            tx.publish("events", "x")
+                .delay(std::time::Duration::MAX)
+                .await,
+            "100 years",
+        ),
+        (
+            tx.publish("events", "x")
+                .tables(&Tables::default().outbox("a;b"))
+                .await,
+            "a;b",
+        ),
+    ] {
+        let Err(sqlx::Error::Encode(error)) = refused else {
+            panic!("{word}: {refused:?}")
+        };
+        assert!(error.to_string().contains(word), "{error}");
+    }
+    let refused = tx.publish("a\0", "x").await;
+    assert!(matches!(refused, Err(sqlx::Error::Encode(error)) if error.is::<PublishError>()));
+    tx.publish("events", "x").await.unwrap();
+    let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM inbox_outbox")
+        .fetch_one(&mut tx)
+        .await
+        .unwrap();
+    assert_eq!(rows, 1);
+    drop(tx);
+
+    let running = start(
+        scene
+            .inbox()
+            .register(to_nowhere::handler())
+            .relay(scene.post.clone()),
+    )
+    .await;
+    scene.broker.publish("orders", order("m-1"));
+    all_acked(&scene.broker).await;
+    running.stop().await;
+    assert!(
+        scene.sandbox.dead_letter_texts().await[0].contains("`impossible` cannot be published")
+    );
+    assert_eq!(scene.count("inbox_outbox").await, 0);
+}
+
+/// Books how its commit will be made.
+#[inbox_handler(consumer = "billing")]
+async fn publish_if_odd(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> sqlx::Result<()> {
+    bill!(Postgres, order, id, tx);
+    if id.as_str().starts_with("odd") {
+        tx.publish("events", "x").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_has_published_waits_for_the_disk_also_with_acks_after_a_flush() {
+    let scene = Scene::<Postgres>::new().await;
+    scene
+        .run(
+            "CREATE TABLE lazy (msg_id text); \
+             CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+                 INSERT INTO lazy SELECT new.msg_id WHERE current_setting('synchronous_commit') = 'off'; RETURN new; END $$; \
+             CREATE CONSTRAINT TRIGGER note AFTER INSERT ON ledger INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",
+        )
+        .await;
+    for number in 0..20 {
+        scene.broker.publish(
+            "orders",
+            order(&format!("{}{number}", ["even", "odd"][number % 2])),
+        );
+    }
+    let inbox = scene
+        .inbox()
+        .register(publish_if_odd::handler())
+        .ack_after_flush();
+    let running = start(
+        inbox
+            .concurrency(1)
+            .messages_per_transaction(1)
+            .prefetch(20)
+            .poll_interval(HOUR),
+    )
+    .await;
+    all_acked(&scene.broker).await;
+    running.stop().await;
+    assert_eq!(scene.count("lazy WHERE msg_id LIKE 'odd%'").await, 0);
+    assert!(
+        scene.count("lazy").await > 0,
+        "no commit left its flush to a later one"
+    );
+}

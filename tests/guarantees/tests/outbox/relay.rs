@@ -1,0 +1,253 @@
+//! Every message goes out under its id, after those before it in its key, whatever fails and however many relay.
+
+use std::future::pending;
+
+use futures_util::future::join_all;
+use inbox_guarantees::{TestDatabase, eventually, on_each_database, on_each_server};
+use inbox_runtime::outbox::OutboxState;
+use inbox_runtime::{Condition, Publish as _, PurgePolicy};
+use sqlx::Sqlite;
+
+use crate::post::{Fault, Post};
+use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch, write};
+
+/// The names of so many keys with so many messages each, in turns.
+fn names(keys: usize, each: usize) -> Vec<String> {
+    let turn = |n| (0..keys).map(move |key| format!("k{key}-{n}"));
+    (1..=each).flat_map(turn).collect()
+}
+
+on_each_database! {
+    /// C40.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_ends_between_confirm_and_record_leaves_the_message_to_the_next_with_its_id() {
+        let scene = Scene::<Db>::new().await;
+        scene.publish(&["a-1", "a-2"]).await;
+        let hold = scene.post.hold();
+        let first = tokio::spawn(scene.relay().build().await.unwrap().run_until(pending()));
+        scene.post.until_tried("a-1", 1).await;
+        first.abort();
+        several_polls().await;
+        assert_eq!(scene.count("inbox_outbox WHERE status = 'pending'").await, 2);
+        let second = start(scene.relay()).await;
+        scene.post.until_tried("a-1", 2).await;
+        drop(hold);
+        scene.until_rows(2, "status = 'sent'").await;
+        second.stop().await;
+        scene.post.expect(&["a-1", "a-2"]).await;
+    }
+
+    /// C41.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_is_not_confirmed_stays_and_holds_its_key_and_no_other() {
+        join_all([Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
+            let scene = Scene::<Db>::new().await;
+            scene.post.fail_these(&["a-2"], fault);
+            let running = start(scene.relay()).await;
+            scene.publish(&["a-1", "a-2", "a-3"]).await;
+            scene.post.until_tried("a-2", 2).await;
+            scene.publish(&["a-4", "b-1", "x"]).await;
+            scene.post.expect(&["a-1", "b-1", "x"]).await;
+            scene.until_rows(3, "status = 'waiting'").await;
+            let waiting = scene.outbox().await.list(OutboxState::Waiting, 0, 1).await.unwrap();
+            assert!(waiting[0].failure.as_ref().unwrap().contains("`events`"), "{waiting:?}");
+            scene.post.recover();
+            scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "b-1", "x"]).await;
+            scene.until_rows(0, "status <> 'sent' OR held_key IS NOT NULL OR next_attempt_at IS NOT NULL").await;
+            running.stop().await;
+        }))
+        .await;
+    }
+
+    /// K25. More than a round takes, in more lines than one statement reads.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn three_relays_keep_the_order_of_each_key_through_failures() {
+        let scene = Scene::<Db>::new().await;
+        let names = names(80, 10);
+        let (before, during) = names.split_at(600);
+        scene.publish(before).await;
+        let first_tries = std::sync::Mutex::new(std::collections::HashSet::new());
+        scene.post.fail(move |name| {
+            let is_first = first_tries.lock().unwrap().insert(name.to_owned());
+            let fault = fastrand::choice([Fault::Down, Fault::Refused, Fault::Unconfirmed]);
+            fault.filter(|_| is_first && (name.ends_with("-2") || fastrand::u8(..10) == 0))
+        });
+        let relays = join_all([(); 3].map(|()| start(scene.relay()))).await;
+        for some in during.chunks(20) {
+            scene.publish(some).await;
+        }
+        scene.post.expect(&names).await;
+        scene.until_rows(0, "status <> 'sent'").await;
+        join_all(relays.into_iter().map(|relay| relay.stop())).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_delayed_message_waits_for_its_time_and_holds_up_nothing() {
+        let scene = Scene::<Db>::new().await;
+        let running = start(scene.relay()).await;
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        tx.publish("events", "a-never").key("a").delay(HOUR).await.unwrap();
+        tx.publish("events", "soon").delay(SECOND / 5).await.unwrap();
+        write(&mut tx, "a-1").await;
+        tx.commit().await.unwrap();
+        scene.post.expect(&["a-1", "soon"]).await;
+        several_polls().await;
+        running.stop().await;
+        assert_eq!(scene.post.tries("a-never"), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_was_dated_by_a_clock_that_was_ahead_is_not_waited_for() {
+        let scene = Scene::<Db>::new().await;
+        scene.publish(&["a-1", "soon", "later"]).await;
+        let first = Db::number(&scene.sandbox.pool, "SELECT min(id) FROM inbox_outbox").await;
+        let days = 20 * 24 * 3600;
+        for (id, (changes, after)) in (first..).zip([
+            ("status = 'waiting', held_key = ordering_key", 1),
+            ("status = 'delayed'", 1),
+            ("status = 'delayed'", 3600),
+        ]) {
+            let (written, due) = (Db::in_seconds(days), Db::in_seconds(days + after));
+            scene.run(&format!("UPDATE inbox_outbox SET {changes}, created_at = {written}, next_attempt_at = {due} WHERE id = {id}")).await;
+        }
+        let running = start(scene.relay()).await;
+        scene.post.expect(&["a-1", "soon"]).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_purge_removes_what_was_sent_long_ago_and_nothing_else() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["dead"], Fault::Invalid);
+        scene.publish(&["old", "dead"]).await;
+        let running = start(scene.relay().keep_sent(HOUR).purge(PurgePolicy::default().interval(SECOND))).await;
+        scene.until_rows(0, "status = 'pending'").await;
+        scene.publish(&["new"]).await;
+        scene.until_rows(2, "status = 'sent'").await;
+        let (long_ago, old) = (Db::in_seconds(-7200), scene.post.arrived()[0].1.id.clone().unwrap());
+        scene.run(&format!("UPDATE inbox_outbox SET created_at = {long_ago}")).await;
+        scene.run(&format!("UPDATE inbox_outbox SET sent_at = {long_ago} WHERE message_id = '{old}'")).await;
+        scene.until_rows(0, &format!("message_id = '{old}'")).await;
+        running.stop().await;
+        assert_eq!(scene.count("inbox_outbox").await, 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_monitor_shows_sizes_lag_and_a_broker_that_is_down() {
+        let scene = Scene::<Db>::new().await;
+        let (running, monitor) = watch(scene.relay()).await;
+        scene.publish(&["x"]).await;
+        eventually("one is sent", || async { monitor.relay().unwrap().sent == 1 }).await;
+        assert!(monitor.health().is_ready() && !monitor.health().needs_attention());
+
+        scene.post.fail(|_| Some(Fault::Down));
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        write(&mut tx, "a-1").await;
+        write(&mut tx, "a-2").await;
+        tx.publish("events", "later").delay(HOUR).await.unwrap();
+        tx.commit().await.unwrap();
+        scene.until_rows(2, "status = 'waiting'").await;
+        scene.run(&format!("UPDATE inbox_outbox SET created_at = {} WHERE status = 'waiting'", Db::in_seconds(-600))).await;
+        eventually("it is stuck", || async { monitor.health().is_outbox_stuck }).await;
+        let status = monitor.relay().unwrap();
+        let size = status.outbox;
+        assert_eq!([size.pending, size.delayed, size.waiting, size.dead], [0, 1, 2, 0]);
+        assert!((590..1200).contains(&size.lag.as_secs()), "{size:?}");
+        assert!(status.failures > 0 && matches!(status.broker, Condition::Down { .. }), "{status:?}");
+        assert!(monitor.health().is_ready() && monitor.health().needs_attention());
+        running.stop().await;
+    }
+}
+
+mod overlapping {
+    use super::*;
+
+    on_each_server! {
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_second_relay_does_not_send_what_the_first_has_in_hand_and_writers_do_not_wait() {
+            let scene = Scene::<Db>::new().await;
+            let hold = scene.post.hold();
+            scene.publish(&["a-1"]).await;
+            let first = start(scene.relay()).await;
+            scene.post.until_tried("a-1", 1).await;
+            let second = start(scene.relay()).await;
+            scene.publish(&["a-2"]).await;
+            several_polls().await;
+            drop(hold);
+            scene.until_rows(2, "status = 'sent'").await;
+            tokio::join!(first.stop(), second.stop());
+            assert_eq!(scene.post.arrived().len(), 2);
+        }
+
+        /// K25: its row comes before those that are sent or have failed already.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_transaction_that_commits_late_is_not_passed_over() {
+            let scene = Scene::<Db>::new().await;
+            let running = start(scene.relay()).await;
+            let mut late = scene.sandbox.pool.begin().await.unwrap();
+            write(&mut late, "a-late").await;
+            write(&mut late, "b-late").await;
+            scene.post.fail_these(&["b-1", "b-late"], Fault::Refused);
+            scene.publish(&["a-1", "b-1", "b-2"]).await;
+            scene.post.until_tried("b-1", 1).await;
+            scene.until_rows(1, "status = 'sent'").await;
+            late.commit().await.unwrap();
+            scene.post.until_tried("b-late", 2).await;
+            // Or the relay would find that row due again and again.
+            scene.until_rows(1, "next_attempt_at IS NOT NULL").await;
+            scene.post.recover();
+            scene.post.expect(&["a-1", "a-late", "b-late", "b-1", "b-2"]).await;
+            running.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writers_on_sqlite_do_not_wait_for_the_broker_and_a_shutdown_sends_what_they_left() {
+    let scene = Scene::<Sqlite>::new().await;
+    let hold = scene.post.hold();
+    scene.publish(&["a-1"]).await;
+    let running = start(scene.relay().poll_interval(HOUR)).await;
+    scene.post.until_tried("a-1", 1).await;
+    scene.publish(&["a-2"]).await;
+    tokio::join!(running.stop(), async {
+        several_polls().await;
+        drop(hold);
+    });
+    assert_eq!(scene.post.names(), ["a-1", "a-2"]);
+    Sqlite::assert_clean(&scene.sandbox.pool).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_alone_leaves_the_messages_of_handlers_alone() {
+    let scene = Scene::<Sqlite>::new().await;
+    let replayed = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
+                    VALUES ('', 'm-1', 'orders', '{\"headers\":[]}', x'', '2001-01-01T00:00:00.000Z')";
+    scene.run(replayed).await;
+    let running = start(scene.relay()).await;
+    several_polls().await;
+    running.stop().await;
+    assert_eq!(
+        scene
+            .count("inbox_messages WHERE status = 'pending' AND next_attempt_at < '2002'")
+            .await,
+        1
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_publisher_and_an_endless_retention_are_refused_at_the_start() {
+    let scene = Scene::<Sqlite>::new().await;
+    let twice = scene
+        .relay()
+        .relay(Post::default())
+        .keep_sent(std::time::Duration::MAX);
+    let refused = twice.build().await.unwrap_err();
+    let [retention, publishers] = refused.problems() else {
+        panic!("{refused}")
+    };
+    assert!(
+        retention.contains("keep_sent(") && publishers.contains("more than once"),
+        "{refused}"
+    );
+}

@@ -1,0 +1,86 @@
+//! W37: what will never go out is set aside with its reason. It stops its own key at most, and an outage sets nothing aside.
+
+use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
+use inbox_runtime::outbox::OutboxState;
+use inbox_runtime::{Condition, OnDeadLetter, OperatorError, RelayPolicy};
+use sqlx::Sqlite;
+
+use crate::post::Fault;
+use crate::scene::{HOUR, Scene, several_polls, start, watch};
+
+on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_key_waits_for_its_dead_letter_until_that_is_retried_or_discarded() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["a-1", "b-1"], Fault::Invalid);
+        scene.publish(&["a-1", "a-2", "b-1", "b-2", "c-1", "x"]).await;
+        let (running, monitor) = watch(scene.relay()).await;
+        scene.post.expect(&["c-1", "x"]).await;
+        scene.until_rows(2, "status = 'waiting'").await;
+        eventually("it asks for attention", || async { monitor.health().needs_attention() }).await;
+        assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
+
+        let outbox = scene.outbox().await;
+        let dead = outbox.list(OutboxState::Dead, 0, 10).await.unwrap();
+        let [a, b] = &dead[..] else { panic!("{dead:?}") };
+        assert_eq!((a.held_key.as_deref(), a.attempts), (Some("a"), 1));
+        assert!(a.failure.as_ref().unwrap().ends_with("cannot be published: not this one"), "{a:?}");
+        assert_eq!(outbox.message(b.id).await.unwrap().unwrap().payload, r#""b-1""#);
+        assert_eq!(outbox.list(OutboxState::Dead, a.id, 10).await.unwrap(), dead[1..]);
+
+        scene.post.recover();
+        several_polls().await;
+        assert_eq!(scene.post.names().len(), 2);
+        outbox.retry(a.id, "ada").await.unwrap();
+        outbox.discard(b.id, "ada").await.unwrap();
+        scene.post.expect(&["a-1", "a-2", "b-2", "c-1", "x"]).await;
+        scene.until_rows(0, "status <> 'sent'").await;
+        for again in [outbox.retry(a.id, "ada").await, outbox.discard(a.id, "ada").await, outbox.discard(b.id, "ada").await] {
+            assert!(matches!(again, Err(OperatorError::NotInOutbox { .. })), "{again:?}");
+        }
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unroutable_message_is_set_aside_after_its_time_which_an_outage_begins_anew() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["a-1"], Fault::Unroutable);
+        scene.publish(&["a-1", "a-2"]).await;
+        let long_ago = format!("UPDATE inbox_outbox SET unroutable_since = {} WHERE attempts > 0", Db::in_seconds(-7200));
+        let policy = RelayPolicy::default().unroutable_for(HOUR).on_dead_letter(OnDeadLetter::Continue);
+        let running = start(scene.relay().relay_policy(policy)).await;
+        scene.until_rows(1, "unroutable_since IS NOT NULL").await;
+        running.stop().await;
+
+        scene.run(&long_ago).await;
+        scene.post.fail_these(&["a-1"], Fault::Down);
+        let running = start(scene.relay().relay_policy(policy)).await;
+        scene.until_rows(0, "unroutable_since IS NOT NULL").await;
+        assert_eq!(scene.count("inbox_outbox WHERE status = 'dead'").await, 0);
+        scene.post.fail_these(&["a-1"], Fault::Unroutable);
+        scene.until_rows(1, "unroutable_since IS NOT NULL").await;
+        scene.run(&long_ago).await;
+        scene.post.expect(&["a-2"]).await;
+        scene.until_rows(1, "status = 'dead' AND failure LIKE '%cannot route%'").await;
+
+        scene.post.recover();
+        assert_eq!(scene.outbox().await.retry_all("ada").await.unwrap(), 1);
+        scene.post.expect(&["a-2", "a-1"]).await;
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupt_row_is_dead_with_a_reason_and_stops_nobody() {
+    let scene = Scene::<Sqlite>::new().await;
+    scene.publish(&["corrupt", "x"]).await;
+    scene
+        .run("UPDATE inbox_outbox SET headers = 'oops' WHERE id = 1")
+        .await;
+    let running = start(scene.relay()).await;
+    scene.post.expect(&["x"]).await;
+    scene
+        .until_rows(1, "status = 'dead' AND failure LIKE '%stored headers%'")
+        .await;
+    running.stop().await;
+}

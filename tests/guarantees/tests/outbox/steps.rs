@@ -1,0 +1,399 @@
+//! A step that has answered is not called again, no transaction waits for a call, and claim and effect commit together.
+
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use inbox_guarantees::{
+    OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+};
+use inbox_runtime::stored::Selection;
+use inbox_runtime::{
+    Attempt, HandlerError, HandlerFn, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, State,
+    Steps, Tx, inbox_handler,
+};
+use sqlx::{Postgres, Sqlite};
+use tokio::sync::watch;
+
+use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch};
+
+/// A service that takes no key, so that every call shows: it answers with its number.
+#[derive(Clone, Default)]
+struct Card {
+    keys: Arc<Mutex<Vec<String>>>,
+    /// So many calls fail.
+    failures: Arc<AtomicI64>,
+    hold: Arc<Mutex<Option<watch::Receiver<()>>>>,
+}
+
+impl Card {
+    async fn charge(&self, key: String) -> Result<i64, String> {
+        self.keys.lock().unwrap().push(key);
+        let (number, hold) = (self.calls(), self.hold.lock().unwrap().clone());
+        if let Some(mut held) = hold {
+            let _dropped = held.changed().await;
+        }
+        match self.failures.fetch_sub(1, SeqCst) {
+            1.. => Err(format!("call {number} has failed")),
+            _ => Ok(number),
+        }
+    }
+
+    async fn refund(&self, key: String) -> Result<i64, String> {
+        self.charge(key).await
+    }
+
+    fn calls(&self) -> i64 {
+        self.keys.lock().unwrap().len().try_into().unwrap()
+    }
+
+    /// Keeps calls from answering until the result is dropped.
+    fn hold(&self) -> watch::Sender<()> {
+        let (hold, held) = watch::channel(());
+        *self.hold.lock().unwrap() = Some(held);
+        hold
+    }
+
+    async fn until_called(&self) {
+        eventually("it is called", || async { self.calls() > 0 }).await;
+    }
+}
+
+async fn with_card<Db: TestDatabase>() -> (Scene<Db>, Card) {
+    let scene = Scene::new().await;
+    scene.broker.publish("orders", order("m-1"));
+    (scene, Card::default())
+}
+
+fn inbox<Db: TestDatabase>(
+    scene: &Scene<Db>,
+    card: &Card,
+    handler: HandlerFn<Db>,
+) -> InboxBuilder<Db> {
+    scene
+        .inbox()
+        .register(handler)
+        .state(card.clone())
+        .lease(HOUR)
+}
+
+/// Runs a handler until the broker is empty.
+async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: HandlerFn<Db>) {
+    let running = start(inbox(scene, card, handler)).await;
+    all_acked(&scene.broker).await;
+    running.stop().await;
+}
+
+on_each_database! {
+    /// Books the number of the call as the amount.
+    #[inbox_handler(consumer = "billing")]
+    pub(super) async fn charge(mut order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(card): State<Card>) -> Result<(), HandlerError> {
+        order.amount = steps.run("charge", |key| card.charge(key)).await?;
+        let mut tx = steps.begin().await;
+        bill!(Db, order, id, tx);
+        tx.publish("charges", &order).await?;
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    async fn third_time_lucky(order: OrderPlaced, steps: Steps<Db>, id: MessageId, card: State<Card>, attempt: Attempt) -> Result<(), HandlerError> {
+        charge(order, steps, id, card).await?;
+        if attempt.0 < 3 { Err("not yet".into()) } else { Ok(()) }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_call_is_repeated_under_its_key_until_it_answers_and_never_after() {
+        let (scene, card) = with_card::<Db>().await;
+        card.failures.store(1, SeqCst);
+        process(&scene, &card, third_time_lucky::handler()).await;
+        let key = IdempotencyKey::new("billing", "m-1").step("charge");
+        assert_eq!(*card.keys.lock().unwrap(), [&*key; 2]);
+        assert_eq!(scene.sandbox.balance("acc-1").await, 2);
+        assert_eq!(scene.count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'").await, 1);
+
+        // A duplicate does not even ask for the answer.
+        scene.run("DELETE FROM inbox_steps").await;
+        scene.broker.publish("orders", order("m-1"));
+        process(&scene, &card, charge::handler()).await;
+        assert_eq!(card.calls(), 2);
+        scene.sandbox.assert_stored_once("m-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_transaction_waits_for_a_call_and_a_copy_that_commits_meanwhile_ends_the_handler() {
+        let (scene, card) = with_card::<Db>().await;
+        let hold = card.hold();
+        let running = start(inbox(&scene, &card, charge::handler())).await;
+        card.until_called().await;
+        // This would wait for an open claim.
+        let nonce = if <Db as sqlx::Database>::NAME == "MySQL" { (", claim_nonce", ", 1") } else { ("", "") };
+        let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})", nonce.0, nonce.1);
+        scene.run(&claim).await;
+        assert_eq!(card.calls(), 1);
+        drop(hold);
+        all_acked(&scene.broker).await;
+        running.stop().await;
+        assert_eq!((scene.sandbox.ledger_total().await, scene.sandbox.attempts("m-1").await), (0, 0));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_copies_in_two_processes_call_once_and_the_lease_is_renewed() {
+        let (scene, card) = with_card::<Db>().await;
+        let hold = card.hold();
+        let first = start(inbox(&scene, &card, charge::handler()).lease(6 * SECOND)).await;
+        card.until_called().await;
+        let leased = format!("SELECT count(*) FROM inbox_steps WHERE leased_until > {}", Db::in_seconds(0));
+        scene.run(&format!("UPDATE inbox_steps SET leased_until = {}", Db::in_seconds(-60))).await;
+        eventually("the lease is renewed", || async { Db::number(&scene.sandbox.pool, &leased).await == 1 }).await;
+
+        let copies = inbox_runtime::brokers::MemoryBroker::new();
+        copies.publish("orders", order("m-1"));
+        let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await).source("orders", copies.queue("orders"));
+        let (second, monitor) = watch(other.register(charge::handler()).state(card.clone())).await;
+        eventually("the copy waits", || async { monitor.total().in_progress_elsewhere > 0 }).await;
+        drop(hold);
+        tokio::join!(all_acked(&scene.broker), all_acked(&copies));
+        tokio::join!(first.stop(), second.stop());
+        assert_eq!(card.calls(), 1);
+        scene.sandbox.assert_stored_once("m-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_lease_of_a_dead_process_runs_out_and_the_first_answer_counts() {
+        let (scene, card) = with_card::<Db>().await;
+        let (now, soon) = (Db::in_seconds(-1), Db::in_seconds(1));
+        scene.run(&format!(
+            "INSERT INTO inbox_steps (message_id, consumer_name, step, leased_by, leased_until, written_at) \
+             VALUES ('m-1', 'billing', 'charge', 'stranger', {soon}, {now})"
+        )).await;
+        let hold = card.hold();
+        let running = start(inbox(&scene, &card, charge::handler())).await;
+        card.until_called().await;
+        // It was not dead after all.
+        scene.run("UPDATE inbox_steps SET signature = 'charge -> i64', answer = '77'").await;
+        drop(hold);
+        all_acked(&scene.broker).await;
+        running.stop().await;
+        assert_eq!(scene.sandbox.balance("acc-1").await, 77);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn answers_go_with_the_retention_unless_a_dead_letter_needs_them() {
+        let (scene, card) = with_card::<Db>().await;
+        scene.broker.publish("orders", inbox_runtime::Envelope::new("no JSON").id("dead"));
+        process(&scene, &card, charge::handler()).await;
+        let long_ago = Db::in_seconds(-20 * 24 * 3600);
+        for id in ["m-1", "dead"] {
+            scene.run(&format!(
+                "INSERT INTO inbox_steps (message_id, consumer_name, step, answer, leased_by, leased_until, written_at) \
+                 VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
+            )).await;
+        }
+        let running = start(inbox(&scene, &card, charge::handler()).purge(PurgePolicy::default().interval(SECOND))).await;
+        eventually("one is purged", || async { scene.count("inbox_steps").await < 3 }).await;
+        running.stop().await;
+        assert_eq!(scene.count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'").await, 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_is_stored_although_the_connection_was_lost_during_the_call() {
+    let (scene, card) = with_card::<Postgres>().await;
+    let hold = card.hold();
+    let running = start(inbox(&scene, &card, postgres::charge::handler())).await;
+    card.until_called().await;
+    let sessions = "pg_stat_activity WHERE datname = current_database() AND query LIKE '%COMMIT'";
+    assert_eq!(
+        scene
+            .count(&format!(
+                "{sessions} AND state = 'idle' AND pg_terminate_backend(pid)"
+            ))
+            .await,
+        1
+    );
+    drop(hold);
+    all_acked(&scene.broker).await;
+    running.stop().await;
+    assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
+}
+
+/// The id says what it does with its steps. It has one attempt.
+#[inbox_handler(consumer = "billing", max_attempts = 1, timeout = "2s")]
+async fn variants(
+    _: OrderPlaced,
+    steps: Steps<Sqlite>,
+    id: MessageId,
+    State(card): State<Card>,
+) -> Result<(), HandlerError> {
+    let charge = |key| card.charge(key);
+    match id.as_str() {
+        "other-function" => _ = steps.run("charge", |key| card.refund(key)).await,
+        "other-type" => _ = steps.run_remembering_error("charge", charge).await,
+        "twice" => {
+            _ = (
+                steps.run("charge", charge).await,
+                steps.run("charge", charge).await,
+            )
+        }
+        "blank" => _ = steps.run(" ", charge).await,
+        "panic" => {
+            _ = steps
+                .run::<u8, (), _>("new", |_| async { panic!("in a step") })
+                .await
+        }
+        _ => {
+            _ = steps
+                .run::<u8, (), _>("new", |_| std::future::pending())
+                .await
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_program_and_a_misuse_are_told_and_nothing_is_called() {
+    let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
+    let cases = [
+        (
+            "other-function",
+            "was `charge -> i64`, and is now `refund -> i64`",
+        ),
+        ("other-type", "`charge -> Result<i64, String>` cannot read"),
+        ("twice", "is run twice"),
+        ("blank", "needs a name"),
+        ("panic", "panicked: in a step"),
+        ("slow", "did not finish within 2s"),
+    ];
+    for (id, _) in cases {
+        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', 'charge -> i64', x'37', '', '', '2100')")).await;
+        scene.broker.publish("orders", order(id));
+    }
+    process(&scene, &card, variants::handler()).await;
+    let texts = scene.sandbox.dead_letter_texts().await;
+    assert_eq!(texts.len(), cases.len(), "{texts:#?}");
+    for ((_, words), text) in cases.iter().zip(texts) {
+        assert!(text.contains(words), "{words}: {text}");
+    }
+    assert_eq!((card.calls(), scene.sandbox.claims_total().await), (0, 0));
+    assert_eq!(
+        scene.count("inbox_steps WHERE answer IS NULL").await,
+        0,
+        "a lease is left"
+    );
+}
+
+/// Has no transaction at all. One step retries by itself, one remembers its error, and both run side by side.
+#[inbox_handler(consumer = "billing")]
+async fn side_by_side(
+    _: OrderPlaced,
+    steps: Steps<Sqlite>,
+    State(card): State<Card>,
+    attempt: Attempt,
+) -> Result<(), HandlerError> {
+    let declined = steps
+        .run_remembering_error("declined", |key| card.charge(key))
+        .await;
+    assert_eq!(declined, Err("call 1 has failed".to_owned()));
+    let insisting = async { while steps.run("insisted", |key| card.charge(key)).await.is_err() {} };
+    let (_, other) = tokio::join!(
+        insisting,
+        steps.run("other", |_| async { Ok::<_, String>(attempt.0) })
+    );
+    assert_eq!(other, Ok(1));
+    if attempt.0 == 1 {
+        Err("not yet".into())
+    } else {
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_error_is_remembered_only_where_that_is_asked() {
+    let (scene, card) = with_card::<Sqlite>().await;
+    card.failures.store(3, SeqCst);
+    process(&scene, &card, side_by_side::handler()).await;
+    assert_eq!((card.calls(), scene.sandbox.claims("m-1").await), (4, 1));
+}
+
+#[inbox_handler(consumer = "billing", mode = "stored")]
+async fn stored(
+    order: OrderPlaced,
+    steps: Steps<Sqlite>,
+    id: MessageId,
+    card: State<Card>,
+) -> Result<(), HandlerError> {
+    sqlite::charge(order, steps, id, card).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_rehearsal_makes_none() {
+    let (scene, card) = with_card::<Sqlite>().await;
+    let hold = card.hold();
+    let running = start(inbox(&scene, &card, stored::handler())).await;
+    card.until_called().await;
+    scene.broker.publish("orders", order("m-2"));
+    all_acked(&scene.broker).await;
+    drop(hold);
+    eventually("both are done", || async {
+        scene.sandbox.ledger_total().await == 2
+    })
+    .await;
+    running.stop().await;
+
+    scene
+        .run("DELETE FROM inbox_steps WHERE message_id = 'm-2'")
+        .await;
+    let repaired = inbox(&scene, &card, stored::handler())
+        .build()
+        .await
+        .unwrap();
+    let report = repaired
+        .rehearse(&Selection::new().consumer("billing"), |_| {})
+        .await
+        .unwrap()
+        .to_string();
+    assert!(
+        report.contains("1 of 2") && report.contains("a rehearsal makes no call"),
+        "{report}"
+    );
+    assert_eq!((card.calls(), scene.count("inbox_outbox").await), (2, 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
+    for answers in [true, false] {
+        let (scene, card) = with_card::<Sqlite>().await;
+        let mut hold = Some(card.hold());
+        let grace = if answers { HOUR } else { SECOND / 10 };
+        let running = start(inbox(&scene, &card, sqlite::charge::handler()).grace(grace)).await;
+        card.until_called().await;
+        let (stopped, ()) = tokio::join!(running.stop(), async {
+            several_polls().await;
+            hold.take_if(|_| answers);
+        });
+        assert_eq!(
+            (stopped.cut_off, scene.sandbox.attempts("m-1").await),
+            ((!answers).into(), 0)
+        );
+        drop(hold);
+        process(&scene, &card, sqlite::charge::handler()).await;
+        assert_eq!(card.calls(), if answers { 1 } else { 2 });
+        scene.sandbox.assert_stored_once("m-1").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_unit_test_calls_a_handler_with_steps_and_looks_at_its_transaction() {
+    let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
+    let (steps, afterwards) = Steps::for_test(Tx::begin(&scene.sandbox.pool).await.unwrap());
+    let order = serde_json::from_slice(&order("").payload).unwrap();
+    sqlite::charge(order, steps, MessageId::new("m-1").unwrap(), State(card))
+        .await
+        .unwrap();
+    let mut tx = afterwards.await;
+    let booked: i64 = sqlx::query_scalar("SELECT amount FROM ledger")
+        .fetch_one(&mut *tx)
+        .await
+        .unwrap();
+    drop(tx);
+    assert_eq!((booked, scene.sandbox.ledger_total().await), (1, 0));
+}

@@ -1,0 +1,68 @@
+//! A relay does not wait for a poll where somebody knows of a message.
+//!
+//! Each test has an outbox of its own name, because the applications of all tests share this process.
+
+use inbox_guarantees::{OrderPlaced, eventually, on_each_database, order, unique};
+use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
+use sqlx::Postgres;
+
+use crate::scene::{HOUR, Scene, several_polls, start};
+
+/// Tables of which only the outbox has another name.
+async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
+    let name = unique("out").replace('-', "_");
+    scene
+        .run(&format!("ALTER TABLE inbox_outbox RENAME TO {name}"))
+        .await;
+    Tables::default().outbox(name)
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing")]
+    pub(super) async fn charge(_: OrderPlaced, tx: &mut Tx<Db>) -> sqlx::Result<()> {
+        tx.publish("events", "charged").await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_needs_no_poll_for_what_its_own_process_commits() {
+        let scene = Scene::<Db>::new().await;
+        let tables = own_outbox(&scene).await;
+        let inbox = scene.inbox().register(charge::handler()).relay(scene.post.clone());
+        let running = start(inbox.tables(tables.clone()).poll_interval(HOUR)).await;
+        several_polls().await;
+        scene.broker.publish("orders", order("m-1"));
+        scene.post.expect(&["charged"]).await;
+
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        tx.publish("events", "placed").tables(&tables).await.unwrap();
+        several_polls().await;
+        tx.commit().await.unwrap();
+        scene.post.expect(&["charged", "placed"]).await;
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_wakes_the_relay_of_another_process() {
+    let scene = Scene::<Postgres>::new().await;
+    let tables = own_outbox(&scene).await;
+    let relay = start(
+        scene
+            .relay()
+            .tables(tables.clone())
+            .poll_interval(HOUR)
+            .listen_notify(),
+    )
+    .await;
+    let inbox = scene.inbox().register(postgres::charge::handler());
+    let service = start(inbox.tables(tables.clone()).listen_notify()).await;
+    let listeners = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+    eventually("both listen", || async {
+        scene.count(listeners).await == 2
+    })
+    .await;
+    several_polls().await;
+    scene.broker.publish("orders", order("m-1"));
+    scene.post.expect(&["charged"]).await;
+    tokio::join!(relay.stop(), service.stop());
+}

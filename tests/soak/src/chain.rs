@@ -1,0 +1,203 @@
+//! Three services in a chain, each a process with a database of its own, under the same blows as everything else.
+//!
+//! ```text
+//! orders ─► outbox, broker, inbox ─► billing ─► outbox, broker, inbox ─► receipts
+//! ```
+//!
+//! Every order must have one charge and one receipt, with equal ids along the chain, in the order of its account.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use futures_util::future::join_all;
+use inbox_guarantees::Sandbox;
+use inbox_guarantees::rabbitmq::TestQueue;
+use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::testing::Patience;
+use lapin::types::AMQPValue;
+use tokio::sync::watch;
+
+use crate::consume::Duty;
+use crate::counts::Counts;
+use crate::database::SoakDatabase;
+use crate::fleet::Fleet;
+use crate::services::{ACCOUNTS, Service};
+use crate::verdict::Verdict;
+
+const SERVICES: [Service; 3] = [Service::Orders, Service::Billing, Service::Receipts];
+
+/// Without a new row for so long, what is missing will not come.
+const LIMIT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Chain<Db: SoakDatabase> {
+    sandboxes: Vec<Sandbox<Db>>,
+    fleets: Vec<Fleet>,
+    counts: Arc<Counts>,
+}
+
+impl<Db: SoakDatabase> Chain<Db> {
+    /// Its processes use the broker and the log of `others`.
+    pub(crate) async fn prepare(others: &Duty) -> Self {
+        // Or a new process could overtake what the broker has not yet taken back from a dead one.
+        let one_consumer = [("x-single-active-consumer", AMQPValue::Boolean(true))];
+        let queue = async || {
+            TestQueue::on(&others.amqp, QueueKind::Quorum, &one_consumer)
+                .await
+                .name
+        };
+        let queues = vec![queue().await, queue().await];
+        let (mut sandboxes, mut fleets, counts) =
+            (Vec::new(), Vec::new(), Arc::<Counts>::default());
+        for service in SERVICES {
+            let sandbox = Db::fresh(2).await;
+            let duty = Duty {
+                service: Some(service),
+                database: sandbox.url.clone(),
+                queues: queues.clone(),
+                ..others.clone()
+            };
+            sandboxes.push(sandbox);
+            fleets.push(Fleet::new(duty, Arc::clone(&counts), false));
+        }
+        Self {
+            sandboxes,
+            fleets,
+            counts,
+        }
+    }
+
+    /// Lets one process of each service after another live and die, until `end`.
+    pub(crate) async fn live_and_die(&self, mut rng: Rng, end: watch::Receiver<bool>) {
+        let lives = self
+            .fleets
+            .iter()
+            .map(|fleet| fleet.clone().live_and_die(rng.fork(), end.clone()));
+        join_all(lives).await;
+    }
+
+    /// Lets the services live until every order has come to the end, and adds to the verdict what is wrong.
+    pub(crate) async fn work_off(mut self, verdict: &mut Verdict) {
+        self.fleets[0].duty.service = Some(Service::LastOrders);
+        let (over, end) = watch::channel(false);
+        let lives = join_all(
+            self.fleets
+                .iter()
+                .map(|fleet| fleet.clone().live(end.clone())),
+        );
+        tokio::join!(lives, async {
+            self.until_done().await;
+            over.send_replace(true);
+        });
+        for account in ACCOUNTS {
+            let [orders, charges, receipts] = [
+                self.ledger(0, account).await,
+                self.ledger(1, account).await,
+                self.ledger(2, account).await,
+            ];
+            let charged = Vec::from_iter(
+                charges
+                    .iter()
+                    .filter_map(|row| Some(row.rsplit_once(' ')?.0.to_owned())),
+            );
+            compare(&format!("charges of {account}"), &orders, &charged, verdict);
+            compare(
+                &format!("receipts of {account}"),
+                &charges,
+                &receipts,
+                verdict,
+            );
+            verdict.chained += orders.len();
+        }
+        verdict.wrong.append(&mut self.counts.now().surprises);
+        if !verdict.is_good() {
+            self.sandboxes.iter_mut().for_each(Sandbox::keep);
+        }
+    }
+
+    async fn until_done(&self) {
+        let (mut last, mut patience) = (Vec::new(), Patience::new(LIMIT));
+        while patience.is_left() {
+            let rows = join_all(self.sandboxes.iter().map(Sandbox::ledger_total)).await;
+            // What was sent and not recorded comes once more, and must do nothing.
+            let unsent = "SELECT count(*) FROM inbox_outbox WHERE status <> 'sent'";
+            let unsent = join_all(
+                self.sandboxes
+                    .iter()
+                    .map(|sandbox| Db::number(&sandbox.pool, unsent)),
+            )
+            .await;
+            if rows[2] >= rows[0] && unsent == [0; 3] {
+                return;
+            }
+            if rows != last {
+                (last, patience) = (rows, Patience::new(LIMIT));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// What a service has booked, in that order.
+    async fn ledger(&self, service: usize, account: &str) -> Vec<String> {
+        let rows = format!(
+            "SELECT concat(amount, ' ', msg_id) FROM ledger WHERE account = '{account}' ORDER BY id"
+        );
+        Db::texts(&self.sandboxes[service].pool, &rows).await
+    }
+}
+
+fn compare(what: &str, expected: &[String], found: &[String], verdict: &mut Verdict) {
+    let faults = |verdict: &Verdict| verdict.lost.len() + verdict.doubled.len();
+    let before = faults(verdict);
+    for row in expected {
+        match found.iter().filter(|other| *other == row).count() {
+            0 => verdict.lost.push(format!("the chain's {what} lack {row}")),
+            1 => {}
+            times => verdict
+                .doubled
+                .push(format!("the chain's {what} have {row} {times} times")),
+        }
+    }
+    if faults(verdict) == before && found != expected {
+        let same = expected
+            .iter()
+            .zip(found)
+            .take_while(|(one, other)| one == other)
+            .count();
+        verdict.wrong.push(format!(
+            "the chain's {what} are out of order from {:?} on",
+            found.get(same)
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_fault_is_found() {
+        for (found, faults) in [
+            ("a b", [0, 0, 0]),
+            ("a", [1, 0, 0]),
+            ("a b b", [0, 1, 0]),
+            ("b a", [0, 0, 1]),
+            ("a b c", [0, 0, 1]),
+        ] {
+            let (rows, mut verdict) = (
+                |text: &str| Vec::from_iter(text.split(' ').map(str::to_owned)),
+                Verdict::default(),
+            );
+            compare("rows", &rows("a b"), &rows(found), &mut verdict);
+            assert_eq!(
+                [
+                    verdict.lost.len(),
+                    verdict.doubled.len(),
+                    verdict.wrong.len()
+                ],
+                faults,
+                "{found}"
+            );
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The processes of the [chain](crate::chain). Each books a row for an order: its account, its number there, and its ids.
+
+use std::time::Duration;
+
+use inbox_guarantees::{OrderPlaced, TestDatabase as _, on_each_database, with_placeholders};
+use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::{
+    CAUSATION_ID, Envelope, HandlerError, IdempotencyKey, InboxBuilder, InboxDatabase, MessageId,
+    Publish as _, Steps, Tx, inbox_handler,
+};
+use serde::{Deserialize, Serialize};
+
+/// The time between two orders.
+const PAUSE: Duration = Duration::from_millis(60);
+
+pub(crate) const ACCOUNTS: [&str; 2] = ["acc-1", "acc-2"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Service {
+    /// Places orders, and sends them.
+    Orders,
+    /// Only sends those that are left.
+    LastOrders,
+    Billing,
+    Receipts,
+}
+
+/// The services on one database.
+pub(crate) trait Services: InboxDatabase {
+    /// `queues` are those of the orders and of the charges.
+    fn configure(
+        service: Service,
+        inbox: InboxBuilder<Self>,
+        amqp: &str,
+        queues: &[String],
+    ) -> InboxBuilder<Self>;
+
+    /// Never ends.
+    async fn place_orders(pool: &sqlx::Pool<Self>, queue: &str);
+}
+
+on_each_database! {
+    /// Books the id of its message.
+    async fn place_order(pool: &sqlx::Pool<Db>, queue: &str) -> sqlx::Result<()> {
+        let account = ACCOUNTS[fastrand::usize(..ACCOUNTS.len())];
+        let sql = with_placeholders::<Db>;
+        let mut tx = pool.begin().await?;
+        sqlx::query(sql("UPDATE accounts SET balance = balance + 1 WHERE id = $1")).bind(account).execute(&mut *tx).await?;
+        let amount = sqlx::query_scalar(sql("SELECT balance FROM accounts WHERE id = $1")).bind(account).fetch_one(&mut *tx).await?;
+        let id = tx.publish(queue, &OrderPlaced { account: account.to_owned(), amount }).key(account).await?;
+        let booking = sqlx::query(sql("INSERT INTO ledger (account, amount, msg_id) VALUES ($1, $2, $3)"));
+        booking.bind(account).bind(amount).bind(id.as_str()).execute(&mut *tx).await?;
+        tx.commit().await
+    }
+
+    /// Books the id that came and the one that goes.
+    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
+    async fn charge(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        key: IdempotencyKey,
+        queue: inbox_runtime::State<String>,
+    ) -> Result<(), HandlerError> {
+        let answer = steps.run("charge", async |key| Ok::<_, HandlerError>(key)).await?;
+        assert_eq!(answer, key.step("charge"), "this is the answer of another message");
+        let mut tx = steps.begin().await;
+        let charged = tx.publish(queue.0, &order).key(&order.account).await?;
+        Ok(Db::bill(&mut tx, &order, &format!("{id} {charged}")).await?)
+    }
+
+    /// Books the same two, as its message tells them.
+    #[inbox_handler(consumer = "receipts", mode = "stored", order_by = "payload:/account")]
+    async fn write_receipt(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, envelope: Envelope) -> sqlx::Result<()> {
+        let cause = envelope.headers.get_str(CAUSATION_ID).filter(|id| envelope.correlation_id.as_deref() == Some(id));
+        Db::bill(tx, &order, &format!("{} {id}", cause.unwrap_or("unknown"))).await
+    }
+
+    impl Services for Db {
+        fn configure(service: Service, inbox: InboxBuilder<Db>, amqp: &str, queues: &[String]) -> InboxBuilder<Db> {
+            let broker = RabbitMq::new(amqp);
+            let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
+            match service {
+                Service::Orders | Service::LastOrders => inbox.relay(publisher),
+                Service::Billing => {
+                    let inbox = inbox.source("orders", broker.queue(&queues[0])).register(charge::handler());
+                    inbox.state(queues[1].clone()).relay(publisher)
+                }
+                Service::Receipts => inbox.source("charges", broker.queue(&queues[1])).register(write_receipt::handler()),
+            }
+        }
+
+        async fn place_orders(pool: &sqlx::Pool<Db>, queue: &str) {
+            loop {
+                if let Err(error) = place_order(pool, queue).await {
+                    tracing::warn!(%error, "an order may not have been placed");
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}

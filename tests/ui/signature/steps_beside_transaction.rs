@@ -1,0 +1,10 @@
+use fixtures::{OrderPlaced, Outcome};
+use inbox_core::{Steps, Tx, inbox_handler};
+use sqlx::Postgres;
+
+#[inbox_handler(consumer = "billing")]
+async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>, _steps: Steps<Postgres>) -> Outcome {
+    Ok(())
+}
+
+fn main() {}
