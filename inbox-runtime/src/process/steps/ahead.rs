@@ -27,8 +27,14 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
         return;
     }
     let job = cx.queue.try_take(worker.number);
+    // The flush before a stored handler needs the session between two transactions.
+    let needs_flush = |next: &Group<Db>| {
+        cx.settings.ack_after_flush && next.handler.spec.mode != current.handler.spec.mode
+    };
     match job.and_then(|job| gather(cx, worker.number, job)) {
-        Some(Work::Group(mut next)) if next.is_fresh && lingers_until(&next).is_none() => {
+        Some(Work::Group(mut next))
+            if next.is_fresh && lingers_until(&next).is_none() && !needs_flush(&next) =>
+        {
             next.permit = cx.exclusive_among(next.handler.spec.mode).try_shared();
             match next.permit {
                 Some(_) => worker.next = Some(next),

@@ -17,6 +17,10 @@ pub(crate) async fn claim<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
 ) -> Result<Session<Db>, Abort<Db>> {
+    // No ack to a broker waits for a stored handler, which may be slow.
+    if group.handler.spec.is_stored() && worker.claimed_ahead.is_none() {
+        worker.flush().await;
+    }
     wait_for_permit(worker, group).await?;
     let start = starts::count(worker, group).await?;
     let mut session = insert_claims(worker, group, start).await?;

@@ -21,12 +21,10 @@ pub(crate) async fn commit<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     group.reach(worker.cx, Step::BeforeCommit);
     look_ahead(worker, group);
-    // No ack to a broker waits for a stored handler, which may be slow.
-    let mode_of_next = worker.next.as_ref().map(|next| next.handler.spec.mode);
     // What a relay has sent, no crash takes back. So it must see nothing that a crash could.
     let has_published = session.has_published();
     let is_durable = has_published
-        || mode_of_next != Some(group.handler.spec.mode)
+        || worker.next.is_none()
         || !worker.unacked.may_defer_flush(group.members.len());
     let answered = {
         let (request, next) = (fence.request(is_durable), NextClaims::of(worker));

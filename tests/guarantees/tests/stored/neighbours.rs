@@ -1,11 +1,14 @@
 //! What is wrong with one version, one message or one consumer does not spread to the others.
 
 use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
+use inbox_runtime::testing::Step;
 use inbox_runtime::{Envelope, HandlerError, Inbox, Mode};
 use sqlx::Postgres;
 
 use crate::clerk::Clerk;
-use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, ids, message, start, watch};
+use crate::scene::{
+    AUDIT, Gate, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_version_leaves_a_new_type_to_the_newer_one_for_a_day() {
@@ -63,6 +66,38 @@ async fn the_last_attempt_of_an_inline_message_does_not_wait_for_a_stored_handle
     assert_eq!(scene.booked("audit").await, ["b-1"]);
     drop(slow);
     running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ack_that_needs_a_flush_does_not_wait_for_a_stored_handler() {
+    for is_duplicate in [true, false] {
+        let (scene, gate) = (Scene::<Postgres>::new().await, Gate::default());
+        if is_duplicate {
+            scene.run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('b-1', 'audit')").await;
+        }
+        let slow = scene.clerk.hold(|run| run.consumer == "billing");
+        let inline = scene.clerk.handler::<Postgres>(AUDIT.on(&["Inline"]));
+        let inbox = scene
+            .inbox(STORED.on(&["Slow"]))
+            .register(inline)
+            .concurrency(1);
+        let running = start(inbox.ack_after_flush().on_step(gate.at(Step::BeforeClaim))).await;
+        scene
+            .broker
+            .publish("orders", message("b-1").message_type("Inline"));
+        gate.until_reached().await;
+        // So the stored message is in the queue when the inline one ends.
+        scene
+            .broker
+            .publish("orders", message("a-1").message_type("Slow"));
+        scene.until_rows(1, "status = 'processing'").await;
+        several_polls().await;
+        drop(gate);
+        slow.until_it_has(1).await;
+        all_acked(&scene.broker).await;
+        drop(slow);
+        running.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
