@@ -36,6 +36,10 @@ pub async fn measure(run: &'static Run) -> Result<()> {
         .await?;
     let (utils, spec) = (worker.create_utils(), JobSpec::default());
     run.feed(worker.run(), async |jobs| {
+        if let [job] = jobs {
+            utils.add_job(job.clone(), spec.clone()).await?;
+            return Ok(());
+        }
         let jobs: Vec<_> = jobs.iter().map(|job| (job.clone(), &spec)).collect();
         utils.add_jobs(&jobs).await?;
         Ok(())

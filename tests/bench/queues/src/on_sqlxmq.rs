@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use sqlx08::{Executor as _, PgPool};
-use sqlxmq::{CurrentJob, JobRunnerOptions};
+use sqlxmq::{CurrentJob, JobBuilder, JobRunnerOptions};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::run::{Job, Result, Run, TOGETHER, booked, pool};
@@ -42,6 +42,14 @@ pub async fn measure(run: &'static Run) -> Result<()> {
     .run()
     .await?;
     run.feed(failures.recv(), async |jobs| {
+        if let [job] = jobs {
+            let job = serde_json::to_vec(job)?;
+            JobBuilder::new("charge")
+                .set_raw_bytes(&job)
+                .spawn(&pool)
+                .await?;
+            return Ok(());
+        }
         let jobs = jobs.iter().map(serde_json::to_vec);
         let jobs = jobs.collect::<serde_json::Result<Vec<_>>>()?;
         sqlx08::query(ADD).bind(jobs).execute(&pool).await?;

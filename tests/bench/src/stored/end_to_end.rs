@@ -20,7 +20,7 @@ stores nothing. The framework has its defaults unless a setting is named; with t
 
 The job queues (apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq 0.6.0; see `tests/bench/queues`) run as many \
 handlers at once and are tuned: they fetch 100 at once, and their pools have connections to spare and do not ping before \
-use. Fed one by one, as a plain consumer does it, as many tasks add one job with each statement. Fed in bulk, one task adds \
+use. Fed one by one, as a plain consumer does it, as many tasks add one job with each statement, by the call for a single job (apalis has none). Fed in bulk, one task adds \
 100 (sqlxmq: through its SQL function); gathering them from a broker is left to the user. No job has a key against \
 duplicates. apalis and graphile_worker complete jobs in batches, after the handler's commit, and \
 the last completions are not waited for. So as they are, all three repeat the effect of a message that is delivered \
@@ -32,13 +32,14 @@ enum Variant {
     ByHand,
     Queue(&'static str, Usage),
     Stored,
+    Flushing,
     Shared,
     InOrder,
     Batches,
 }
 
 #[rustfmt::skip]
-const VARIANTS: [(Variant, &str); 14] = [
+const VARIANTS: [(Variant, &str); 15] = [
     (Variant::ByHand, "by hand, pool"),
     (Variant::Queue("apalis-postgres", Usage::OneByOne), "apalis-postgres, fed one by one"),
     (Variant::Queue("graphile_worker", Usage::OneByOne), "graphile_worker, fed one by one"),
@@ -50,6 +51,7 @@ const VARIANTS: [(Variant, &str); 14] = [
     (Variant::Queue("graphile_worker", Usage::Claiming), "graphile_worker, fed in bulk, with a claim"),
     (Variant::Queue("sqlxmq", Usage::Claiming), "sqlxmq, fed in bulk, with a claim"),
     (Variant::Stored, "framework, stored, one message per transaction"),
+    (Variant::Flushing, "framework, stored, one message per transaction, `ack_after_flush()`"),
     (Variant::Shared, "framework, stored, `messages_per_transaction(8)`"),
     (Variant::InOrder, "framework, stored, ordered by account"),
     (Variant::Batches, "framework, stored, batch handler, 100"),
@@ -67,6 +69,9 @@ impl Variant {
                 .register(handlers::charge::handler())
                 .messages_per_transaction(1)
                 .prefetch(PREFETCH_PER_WORKER * setting.concurrency),
+            Self::Flushing => builder
+                .register(handlers::charge::handler())
+                .ack_after_flush(),
             Self::Shared => builder
                 .register(handlers::charge::handler())
                 .messages_per_transaction(8)

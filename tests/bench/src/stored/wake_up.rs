@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::{JoinHandle, block_in_place};
 
 use crate::database::{Database, Path};
@@ -109,12 +109,13 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
     let mut inline = Timed::start(builder().await?.register(at_once::handler()), || ()).await?;
     let mut same = Timed::start(builder().await?.register(here::handler()), || ()).await?;
     // Not held in a handler: behind an open transaction each lease walks past the index entries of all before it.
-    let (held, over) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    // Until `gate` is dropped, so also when this round fails.
+    let (held, (gate, closed)) = (Arc::new(Notify::new()), watch::channel(()));
     let hold = {
-        let (held, over) = (Arc::clone(&held), Arc::clone(&over));
+        let held = Arc::clone(&held);
         move || {
             held.notify_one();
-            block_in_place(|| Handle::current().block_on(over.notified()));
+            let _ = block_in_place(|| Handle::current().block_on(closed.clone().changed()));
         }
     };
     let storing = builder().await?.register(elsewhere::handler());
@@ -141,7 +142,7 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
     }
     // Waiting closes its input.
     process.wait().await?;
-    over.notify_one();
+    drop(gate);
     own_starts.recv().await;
     for inbox in [inline, same, other] {
         drop(inbox.stop);
