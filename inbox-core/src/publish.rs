@@ -98,7 +98,7 @@ impl<Db: InboxDatabase> Publish<Db> for Transaction<'_, Db> {
     ) -> Publishing<'_, Db> {
         let target = Arc::new(Target::of::<Db>(&Tables::default()));
         Publishing::new(
-            Writer::Application(self),
+            Writer::Application(&mut **self),
             target,
             destination.into(),
             payload.into(),

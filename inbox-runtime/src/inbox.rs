@@ -24,7 +24,7 @@ pub struct Inbox<Db: InboxDatabase> {
     /// With every handler: for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
     pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
-    pub(crate) relay: Option<Relay<Db>>,
+    pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
 }
 
@@ -134,7 +134,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let handlers_ended = CancellationToken::new();
         tasks.extend(
             self.relay
-                .map(|relay| tokio::spawn(relay.run(handlers_ended.clone()))),
+                .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         let mut ending = pin!(async {

@@ -80,8 +80,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let relay = config
         .publishers
         .pop()
-        .map(|publisher| (publisher, Arc::<RelayWatch>::default()));
-    let relay_watch = relay.as_ref().map(|(_, watch)| Arc::clone(watch));
+        .map(|publisher| Relay::new(publisher, &config.tables));
+    let relay_watch = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let cx = Arc::new(Context {
         settings: config.settings,
         concurrency,
@@ -107,8 +107,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         stop,
         cut_off: CancellationToken::new(),
     });
-    let relay = relay
-        .map(|(publisher, watch)| Relay::new(Arc::clone(&cx), &config.tables, publisher, watch));
     let mut rows = Vec::from_iter(relay.is_some().then_some(Expiring::Sent));
     // Without a source nothing has checked its retention against a broker.
     if !receivers.is_empty() {

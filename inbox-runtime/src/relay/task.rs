@@ -28,11 +28,43 @@ const FAREWELL: Duration = Duration::from_secs(5);
 /// So many polls apart the outbox is measured.
 const POLLS_PER_MEASURE: u32 = 5;
 
-pub(crate) struct Relay<Db: InboxDatabase> {
-    cx: Arc<Context<Db>>,
+/// What an inbox relays with.
+pub(crate) struct Relay {
     publisher: Arc<dyn Publisher>,
-    watch: Arc<RelayWatch>,
+    pub(crate) watch: Arc<RelayWatch>,
     writes: watch::Receiver<()>,
+}
+
+impl Relay {
+    pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables) -> Self {
+        Self {
+            publisher,
+            watch: Arc::default(),
+            writes: application_writes(tables),
+        }
+    }
+
+    /// Runs until the last handler has ended, and sends what that has left.
+    pub(crate) async fn run<Db: InboxDatabase>(
+        self,
+        cx: Arc<Context<Db>>,
+        handlers_ended: CancellationToken,
+    ) {
+        let farewell = async {
+            handlers_ended.cancelled().await;
+            tokio::time::sleep(FAREWELL).await;
+        };
+        tokio::select! {
+            () = Task::new(&cx, self).serve(&handlers_ended) => {}
+            () = farewell => {}
+            () = cx.cut_off.cancelled() => {}
+        }
+    }
+}
+
+struct Task<'cx, Db: InboxDatabase> {
+    cx: &'cx Context<Db>,
+    relay: Relay,
     begin: Arc<str>,
     /// Kept between rounds that follow each other closely.
     session: Option<Session<Db>>,
@@ -47,13 +79,8 @@ pub(crate) struct Relay<Db: InboxDatabase> {
     outages: u32,
 }
 
-impl<Db: InboxDatabase> Relay<Db> {
-    pub(crate) fn new(
-        cx: Arc<Context<Db>>,
-        tables: &Tables,
-        publisher: Arc<dyn Publisher>,
-        watch: Arc<RelayWatch>,
-    ) -> Self {
+impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
+    fn new(cx: &'cx Context<Db>, relay: Relay) -> Self {
         let begin = cx.layout.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout: LOCK_WAIT,
@@ -65,9 +92,7 @@ impl<Db: InboxDatabase> Relay<Db> {
         Self {
             pace: Pace::new(cx.settings.poll_interval, Instant::now()),
             cx,
-            publisher,
-            watch,
-            writes: application_writes(tables),
+            relay,
             begin: begin.into(),
             session: None,
             release_at: None,
@@ -79,21 +104,7 @@ impl<Db: InboxDatabase> Relay<Db> {
         }
     }
 
-    /// Runs until the last handler has ended, and sends what that has left.
-    pub(crate) async fn run(mut self, handlers_ended: CancellationToken) {
-        let cut_off = self.cx.cut_off.clone();
-        let farewell = async {
-            handlers_ended.cancelled().await;
-            tokio::time::sleep(FAREWELL).await;
-        };
-        tokio::select! {
-            () = self.serve(&handlers_ended) => {}
-            () = farewell => {}
-            () = cut_off.cancelled() => {}
-        }
-    }
-
-    async fn serve(&mut self, ended: &CancellationToken) {
+    async fn serve(mut self, ended: &CancellationToken) {
         let mut failures = 0;
         while !ended.is_cancelled() {
             let pause = self.try_work(&mut failures).await;
@@ -126,7 +137,7 @@ impl<Db: InboxDatabase> Relay<Db> {
                 biased;
                 () = self.cx.backlog.published.notified() => self.has_pending = true,
                 () = tokio::time::sleep_until(self.pace.look_at().into()) => return,
-                Ok(()) = self.writes.changed() => self.pace.note_write(Instant::now()),
+                Ok(()) = self.relay.writes.changed() => self.pace.note_write(Instant::now()),
                 () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
             }
         }
@@ -176,7 +187,7 @@ impl<Db: InboxDatabase> Relay<Db> {
 
     /// With nothing to do that is one statement, which locks nothing.
     async fn look(&mut self) -> sqlx::Result<()> {
-        let cx = Arc::clone(&self.cx);
+        let cx = self.cx;
         self.pace.note_look(Instant::now());
         let mut conn = ClosedUnlessDone::new(cx.pool.acquire().await?);
         let mut rows = OutboxRows::<Db>::new(&mut conn.conn, cx.layout.statements());
@@ -186,7 +197,7 @@ impl<Db: InboxDatabase> Relay<Db> {
         self.has_pending |= look.has_pending;
         self.has_due |= look.has_due;
         if self.measure_at <= Instant::now() {
-            self.watch.note_size(rows.size().await?);
+            self.relay.watch.note_size(rows.size().await?);
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
         }
         let jumps = Some(cx.clock.jumps());
@@ -218,7 +229,7 @@ impl<Db: InboxDatabase> Relay<Db> {
             }
             round => round?,
         };
-        let tried = send(&*self.publisher, &round.messages).await;
+        let tried = send(&*self.relay.publisher, &round.messages).await;
         let policy = &self.cx.settings.relay;
         let fates = Vec::from_iter(tried.iter().map(|tried| (tried.0.row, fate(tried, policy))));
         let is_out = self.report(&tried, &fates);
@@ -250,7 +261,7 @@ impl<Db: InboxDatabase> Relay<Db> {
     /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
     const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
 
-    async fn take(&self, session: &mut Session<Db>) -> sqlx::Result<Round> {
+    async fn take(&mut self, session: &mut Session<Db>) -> sqlx::Result<Round> {
         if Self::LOCKS_WHILE_SENDING {
             session.begin(&self.begin).await?;
             session.outbox().lock().await?;
@@ -260,7 +271,7 @@ impl<Db: InboxDatabase> Relay<Db> {
 
     /// Ends the round. Returns whether rows have become due by it.
     async fn record(
-        &self,
+        &mut self,
         session: &mut Session<Db>,
         round: &Round,
         fates: &[(i64, Fate)],
@@ -318,16 +329,16 @@ impl<Db: InboxDatabase> Relay<Db> {
                 "messages of the outbox were not published; they are tried again"
             );
         }
-        self.watch.count(sent, tried.len() - sent);
+        self.relay.watch.count(sent, tried.len() - sent);
         let is_outage = |error: &&PublishError| matches!(error, PublishError::Failed { .. });
         if let Some(error) = retried.into_iter().find(is_outage).filter(|_| sent == 0) {
             self.outages = self.outages.saturating_add(1);
-            self.watch.broker.note_down(error);
+            self.relay.watch.broker.note_down(error);
             return true;
         }
         if !tried.is_empty() {
             self.outages = 0;
-            self.watch.broker.note_up();
+            self.relay.watch.broker.note_up();
         }
         false
     }

@@ -77,7 +77,7 @@ on_each_database! {
     }
 
     impl Services for Db {
-        fn configure(service: Service, inbox: InboxBuilder<Db>, amqp: &str, queues: &[String]) -> InboxBuilder<Db> {
+        fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
             let broker = RabbitMq::new(amqp);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
             match service {
@@ -90,7 +90,7 @@ on_each_database! {
             }
         }
 
-        async fn place_orders(pool: &sqlx::Pool<Db>, queue: &str) {
+        async fn place_orders(pool: &sqlx::Pool<Self>, queue: &str) {
             loop {
                 if let Err(error) = place_order(pool, queue).await {
                     tracing::warn!(%error, "an order may not have been placed");

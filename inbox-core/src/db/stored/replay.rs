@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use super::order::Advancing;
 use super::rows::StoredRows;
 use super::selection::{RowKey, Scan, Selection};
+use crate::db::dialect::has_id;
 use crate::db::driver::Query;
 use crate::db::time::moment;
 
