@@ -51,6 +51,7 @@ impl<Db: SoakDatabase> Chain<Db> {
             (Vec::new(), Vec::new(), Arc::<Counts>::default());
         for service in SERVICES {
             let sandbox = Db::fresh(2).await;
+            Db::install_clock(&sandbox.pool).await;
             let duty = Duty {
                 service: Some(service),
                 database: sandbox.url.clone(),
@@ -68,7 +69,8 @@ impl<Db: SoakDatabase> Chain<Db> {
     }
 
     /// Lets one process of each service after another live and die, until `end`.
-    pub(crate) async fn live_and_die(&self, mut rng: Rng, end: watch::Receiver<bool>) {
+    pub(crate) async fn live_and_die(&self, seed: u64, end: watch::Receiver<bool>) {
+        let mut rng = Rng::with_seed(seed.wrapping_add(1));
         let lives = self
             .fleets
             .iter()
@@ -108,6 +110,11 @@ impl<Db: SoakDatabase> Chain<Db> {
                 verdict,
             );
             verdict.chained += orders.len();
+        }
+        if verdict.chained == 0 {
+            verdict
+                .wrong
+                .push("the chain has placed no order, so it proves nothing".to_owned());
         }
         verdict.wrong.append(&mut self.counts.now().surprises);
         if !verdict.is_good() {

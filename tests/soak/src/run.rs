@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, join4};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{Sandbox, environment, unique};
@@ -83,8 +83,14 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     }));
     let partner_away = &run.fleet.duty.partner_away;
     std::fs::write(partner_away, "").expect("the partner cannot go away");
-    let mut messages = run.under_fire(options, victims, &chain).await;
-    run.in_the_world(options, &mut messages).await;
+    let (over, end) = watch::channel(false);
+    let blows = async {
+        let mut messages = run.under_fire(options, victims).await;
+        run.in_the_world(options, &mut messages).await;
+        over.send_replace(true);
+        messages
+    };
+    let (messages, ()) = tokio::join!(blows, chain.live_and_die(options.seed, end));
     std::fs::remove_file(partner_away).expect("the partner cannot come back");
     let mut left = run.work_off(&messages).await;
     let mut verdict = judge(&run.sandbox, &messages).await;
@@ -163,12 +169,7 @@ impl<Db: SoakDatabase> Run<Db> {
     }
 
     /// Produces while processes and servers die. All servers run at the end, and no process.
-    async fn under_fire(
-        &self,
-        options: &Options,
-        victims: Vec<Victim>,
-        chain: &Chain<Db>,
-    ) -> Vec<Message> {
+    async fn under_fire(&self, options: &Options, victims: Vec<Victim>) -> Vec<Message> {
         let mut rng = Rng::with_seed(options.seed);
         let time = options.time_for_each();
         let (over, end) = watch::channel(false);
@@ -189,9 +190,9 @@ impl<Db: SoakDatabase> Run<Db> {
             tokio::time::sleep(time).await;
             over.send_replace(true);
         };
-        let processes = join_all(processes);
-        let chain = chain.live_and_die(rng.fork(), end.clone());
-        tokio::join!(messages, join_all(servers), processes, chain, timer).0
+        let (messages, _, _, ()) =
+            join4(messages, join_all(servers), join_all(processes), timer).await;
+        messages
     }
 
     /// Produces more while the [`World`] strikes. Nobody kills a process now, for a new one would hide what an old one

@@ -563,7 +563,7 @@ async fn many_are_published_in_batches_with_a_confirm_each() {
     let publisher = Sqs::new(Client::from_conf(meddler.config().build())).publisher();
     let mut orders: Vec<_> = ids(16).map(|id| order(&id)).collect();
     orders[11] = Envelope::new("x".repeat(2000));
-    orders[13] = Envelope::new("x".repeat(1_100_000));
+    orders[13] = Envelope::new("x".repeat(300_000));
     let answers = publisher.publish_all(&queue.url, &orders).await;
     let failed: Vec<_> = (0..16).filter(|&n| answers[n].is_err()).collect();
     assert_eq!(failed, [11, 13]);

@@ -348,7 +348,7 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 6);
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 8);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -373,7 +373,7 @@ on_each_database! {
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 10 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 16);
+        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 18);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
     }
 
@@ -633,7 +633,7 @@ mod mysql_only {
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations WHERE success";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 6);
+        assert_eq!(MySql::number(&sandbox.pool, done).await, 8);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }
