@@ -68,10 +68,10 @@ struct OrderPlaced {
 }
 
 impl OrderPlaced {
-    /// The order with this number, always the same.
-    fn numbered(number: u32) -> Self {
+    /// The order with this number, always the same in one shop.
+    fn numbered(shop: &str, number: u32) -> Self {
         Self {
-            order: format!("order-{number:06}"),
+            order: format!("{shop}-{number:06}"),
             account: format!("account-{}", number % 10),
             amount_cents: 100 + i64::from(number) * 37 % 9_900,
         }
@@ -196,10 +196,19 @@ async fn database() -> Result<PgPool, String> {
         .map_err(|error| format!("the tables of this example cannot be made on {place}: {error}"))
 }
 
+/// A new database is a new shop: what the broker still has of an old one are other orders.
+async fn shop(pool: &PgPool) -> Result<String, String> {
+    let name = sqlx::query_scalar("SELECT name FROM example_shop_name")
+        .fetch_one(pool)
+        .await;
+    name.map_err(|error| format!("the database cannot be read: {error}"))
+}
+
 /// What the database must hold is computed from the numbers of the orders alone.
 async fn check(count: u32) -> Result<bool, String> {
     let pool = database().await?;
-    let orders: Vec<OrderPlaced> = (1..=count).map(OrderPlaced::numbered).collect();
+    let shop = shop(&pool).await?;
+    let orders = Vec::from_iter((1..=count).map(|number| OrderPlaced::numbered(&shop, number)));
     let expected: i64 = orders.iter().map(|order| order.amount_cents).sum();
     let ids: Vec<&str> = orders.iter().map(|order| order.order.as_str()).collect();
     let found = async {

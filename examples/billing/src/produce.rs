@@ -20,11 +20,18 @@ pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, Str
         .build()
         .await
         .map_err(|error| error.to_string())?;
+    let name = crate::shop(&pool).await?;
     let destination = broker.destination(ORDERS).await?;
     let mut placed = Ok(());
     let placing = async {
         for number in 1..=count {
-            place(&pool, &tables, &destination, &OrderPlaced::numbered(number)).await?;
+            place(
+                &pool,
+                &tables,
+                &destination,
+                &OrderPlaced::numbered(&name, number),
+            )
+            .await?;
             if number.is_multiple_of(1000) {
                 println!("{number} of {count}");
             }

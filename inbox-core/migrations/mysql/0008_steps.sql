@@ -6,6 +6,7 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
     step          VARBINARY(255) NOT NULL,
     signature     TEXT,
     answer        LONGBLOB,
+    payload_hash  VARBINARY(33),
     leased_by     VARCHAR(32) NOT NULL,
     leased_until  DATETIME(6) NOT NULL,
     written_at    DATETIME(6) NOT NULL,

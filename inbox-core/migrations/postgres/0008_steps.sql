@@ -6,6 +6,7 @@ CREATE TABLE inbox_steps (
     step          text COLLATE "C" NOT NULL,
     signature     text,
     answer        bytea,
+    payload_hash  bytea,
     leased_by     text NOT NULL,
     leased_until  timestamptz NOT NULL,
     written_at    timestamptz NOT NULL,

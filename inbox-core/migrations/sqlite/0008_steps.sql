@@ -6,6 +6,7 @@ CREATE TABLE inbox_steps (
     step          TEXT NOT NULL,
     signature     TEXT,
     answer        BLOB,
+    payload_hash  BLOB,
     leased_by     TEXT NOT NULL,
     leased_until  TEXT NOT NULL,
     written_at    TEXT NOT NULL,

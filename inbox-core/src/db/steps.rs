@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use super::dialect::Dialect;
 use super::driver::Query;
+use crate::PayloadHash;
 
 /// What a step has answered.
 #[derive(Clone, PartialEq, Eq)]
@@ -51,7 +52,12 @@ impl StepLease {
 #[derive(Debug)]
 pub enum StepState {
     /// An earlier attempt has made the call.
-    Answered(StepAnswer),
+    Answered {
+        /// What it got.
+        answer: StepAnswer,
+        /// Of the message that it had, which may have been another one with this id.
+        payload_hash: Option<Vec<u8>>,
+    },
     /// This one may make it.
     Leased,
     /// Another makes it now.
@@ -81,25 +87,45 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
 
     /// The answer of a step, if it has one.
     pub async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
+        Ok(match self.state(step).await? {
+            StepState::Answered { answer, .. } => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// Whether somebody makes a call for this message now.
+    pub async fn is_leased(&mut self, longest: Duration) -> sqlx::Result<bool> {
         let select = format!(
-            "SELECT signature, answer FROM {} WHERE {BY_KEY} AND step = $3 AND answer IS NOT NULL",
+            "SELECT 1 FROM {} WHERE {BY_KEY} AND answer IS NULL AND NOT ({}) LIMIT 1",
+            self.table,
+            has_run_out::<Db>(longest)
+        );
+        Ok(self.query(select).optional(self.conn).await?.is_some())
+    }
+
+    /// Of a step that is not ours.
+    async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
+        let select = format!(
+            "SELECT signature, answer, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND answer IS NOT NULL",
             self.table
         );
         let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
-            return Ok(None);
+            return Ok(StepState::Elsewhere);
         };
         let (signature, json) = (row.text(0)?, row.bytes(1)?);
-        Ok(Some(StepAnswer { signature, json }))
+        Ok(StepState::Answered {
+            answer: StepAnswer { signature, json },
+            payload_hash: row.optional_bytes(2)?,
+        })
     }
 
     /// Leases a step that has neither an answer nor a lease of another attempt.
     pub async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
         self.lock(step, lease).await?;
         let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
-        // A lease from the future was dated by a clock that has been set back since.
         let is_free = format!(
-            "leased_by = {token} OR {} OR written_at > {until}",
-            Db::has_come("leased_until", now)
+            "leased_by = {token} OR {}",
+            has_run_out::<Db>(lease.duration)
         );
         let update = format!(
             "UPDATE {} SET leased_by = {token}, leased_until = {until}, written_at = {now} \
@@ -109,10 +135,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         if self.query(update).id(step).execute(self.conn).await? > 0 {
             return Ok(StepState::Leased);
         }
-        Ok(self
-            .answer(step)
-            .await?
-            .map_or(StepState::Elsewhere, StepState::Answered))
+        self.state(step).await
     }
 
     /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
@@ -121,10 +144,12 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         step: &str,
         lease: StepLease,
         answer: &StepAnswer,
+        payload_hash: &PayloadHash,
     ) -> sqlx::Result<StepAnswer> {
         self.lock(step, lease).await?;
         let update = format!(
-            "UPDATE {} SET signature = $4, answer = $5, written_at = {} WHERE {BY_KEY} AND step = $3 AND answer IS NULL",
+            "UPDATE {} SET signature = $4, answer = $5, payload_hash = $6, written_at = {} \
+             WHERE {BY_KEY} AND step = $3 AND answer IS NULL",
             self.table,
             Db::CURRENT_TIME
         );
@@ -132,7 +157,8 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             .query(update)
             .id(step)
             .text(&*answer.signature)
-            .bytes(&answer.json);
+            .bytes(&answer.json)
+            .bytes(payload_hash.as_bytes());
         if update.execute(self.conn).await? > 0 {
             return Ok(answer.clone());
         }
@@ -179,6 +205,13 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     fn query(&self, text: String) -> Query<'c, Db> {
         self.key.query(text).uncached()
     }
+}
+
+/// A lease from the future was dated by a clock that has been set back since.
+fn has_run_out<Db: Dialect>(longest: Duration) -> String {
+    let future = Db::now_plus(&longest.as_micros().to_string());
+    let is_over = Db::has_come("leased_until", Db::CURRENT_TIME);
+    format!("{is_over} OR written_at > {future}")
 }
 
 fn are_unanswered(lease: StepLease) -> String {

@@ -230,7 +230,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// after the first of the group. A crash of the server before that takes back effect and claim together, and the
     /// redelivery does both again: no message is lost or applied twice.
     ///
-    /// A transaction that has published always waits for the disk.
+    /// A transaction that has published always waits for the disk, so that no message goes out for what a crash takes
+    /// back. Publish through `Tx` or its `savepoint()`: what sqlx's nested `begin()` publishes is not noticed.
     ///
     /// What it weakens: other sessions can see an effect that a crash then takes back until the redelivery. What they
     /// do by it (a mail, a message sent by something else) is not taken back. And the processes of one consumer must

@@ -133,7 +133,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// # Errors
     ///
-    /// [`OperatorError::NotInOutbox`]; [`OperatorError::Busy`] while a relay waits for its broker; a database error.
+    /// [`OperatorError::NotInOutbox`]; [`OperatorError::Busy`] if relays keep the outbox for too long; a database error.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), OperatorError> {
         check_name(by)?;
         if !self.change(move |rows| Box::pin(rows.discard(id))).await? {

@@ -6,11 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use inbox_core::{ClaimKey, InboxDatabase, Session, StepAnswer, StepLease, StepState};
+use inbox_core::{
+    ClaimKey, InboxDatabase, PayloadHash, Peer, Session, StepAnswer, StepLease, StepState,
+};
 
-use super::worker::{Asked, Begun, Group, Worker, statement};
-use crate::model::Retry;
-use crate::observe::Step;
+use super::worker::{Abort, Asked, Begun, Group, Worker, statement};
+use crate::model::{Job, Retry};
+use crate::observe::{Event, Step};
 use crate::wait::Permit;
 
 /// How often an answer is offered to a database that takes connections.
@@ -21,7 +23,7 @@ pub(super) async fn call_outside<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     group: &mut Group<Db>,
     session: Session<Db>,
-) -> Result<Box<Begun<Db>>, Retry> {
+) -> Result<Box<Begun<Db>>, Abort<Db>> {
     let cx = worker.cx;
     worker.roll_back(session).await;
     worker.flush().await;
@@ -33,6 +35,7 @@ pub(super) async fn call_outside<Db: InboxDatabase>(
     let mut begun = Begun::new(cx, handler, member.incoming(cx, handler)).await;
     let mut calls = Calls {
         worker,
+        job: &member.job,
         key: member.key(handler),
         lease: StepLease::new(cx.settings.lease),
         unanswered: BTreeSet::new(),
@@ -46,13 +49,14 @@ pub(super) async fn call_outside<Db: InboxDatabase>(
             "the handler was cut off by the shutdown in its steps"
         );
         worker.cut_off += 1;
-        return Err(Retry::CutOff);
+        return Err(Retry::CutOff.into());
     }
     served.map(|()| begun)
 }
 
 struct Calls<'w, 'cx, Db: InboxDatabase> {
     worker: &'w mut Worker<'cx, Db>,
+    job: &'w Job<Db>,
     key: ClaimKey<'w>,
     lease: StepLease,
     /// The steps that it has leased.
@@ -60,7 +64,7 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Calls<'_, '_, Db> {
-    async fn serve(&mut self, begun: &mut Begun<Db>) -> Result<(), Retry> {
+    async fn serve(&mut self, begun: &mut Begun<Db>) -> Result<(), Abort<Db>> {
         let cx = self.worker.cx;
         // Early enough for one renewal to fail.
         let next_renewal = || Instant::now() + cx.settings.lease / 3;
@@ -82,7 +86,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     /// The remembered answer, or else the lease.
-    async fn start(&mut self, step: String) -> Result<Option<StepAnswer>, Retry> {
+    async fn start(&mut self, step: String) -> Result<Option<StepAnswer>, Abort<Db>> {
         let (mut session, _turn) = self.begin().await?;
         let state = statement(
             "leasing a step",
@@ -94,10 +98,35 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         }
         self.worker.commit(session).await?;
         match state {
-            StepState::Answered(answer) => Ok(Some(answer)),
+            StepState::Answered {
+                answer,
+                payload_hash,
+            } => {
+                if self.payload_hash().contradicts(payload_hash.as_deref()) {
+                    self.on_other_payload()?;
+                }
+                Ok(Some(answer))
+            }
             StepState::Leased => Ok(None),
-            StepState::Elsewhere => Err(Retry::InProgressElsewhere),
+            StepState::Elsewhere => Err(Retry::InProgressElsewhere.into()),
         }
+    }
+
+    /// The call was made for another message with this id. The rule is that for a duplicate with another payload.
+    fn on_other_payload(&self) -> Result<(), Abort<Db>> {
+        if self.job.peer() == Peer::Client || self.worker.cx.settings.dead_letter_collisions {
+            return Err(Abort::Collision);
+        }
+        self.job.counters().count(Event::Collision);
+        tracing::error!(
+            "another payload under an id whose step has answered: the id is not unique, or the producer changed the \
+             message between two sends; it goes on with that answer"
+        );
+        Ok(())
+    }
+
+    fn payload_hash(&self) -> PayloadHash {
+        PayloadHash::of(&self.job.envelope.payload)
     }
 
     /// Waits out an outage: nobody else has the answer.
@@ -109,7 +138,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         let mut stored = self.try_remember(step, answer).await;
         for _ in 1..TRIES_TO_REMEMBER {
             if stored.is_err() {
-                let session = self.worker.session().await?;
+                let session = self.worker.session_despite_shutdown().await?;
                 self.worker.keep(session);
                 stored = self.try_remember(step, answer).await;
             }
@@ -119,10 +148,12 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     async fn try_remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
         let (mut session, _turn) = self.begin().await?;
-        let what = "storing the answer of a step";
+        let (what, hash) = ("storing the answer of a step", self.payload_hash());
         let stored = statement(
             what,
-            session.steps(self.key).remember(step, self.lease, answer),
+            session
+                .steps(self.key)
+                .remember(step, self.lease, answer, &hash),
         )
         .await?;
         self.worker.commit(session).await.and(Ok(stored))

@@ -13,7 +13,9 @@ use tracing::Instrument as _;
 
 use super::outside::call_outside;
 use super::recover::{recover, refuse, resume};
-use super::steps::{Work, claim, commit, fence, handle, identify, settle, skip, starts};
+use super::steps::{
+    Work, claim, claim_behind_steps, commit, fence, handle, identify, settle, skip, starts,
+};
 use super::worker::{Abort, Group, Jobs, Worker};
 use crate::model::{Context, Finished, Retry};
 use crate::wait::backoff;
@@ -42,7 +44,7 @@ async fn transact<Db: InboxDatabase>(
     // For a handler with steps that claim was only a look. Its calls come between two transactions.
     if group.handler.spec.has_steps && !group.has_no_claim() {
         begun = Some(Box::pin(call_outside(worker, group, session)).await?);
-        session = Box::pin(claim(worker, group)).await?;
+        session = Box::pin(claim_behind_steps(worker, group)).await?;
     }
     if group.has_no_claim() {
         return skip(worker, group, session).await;

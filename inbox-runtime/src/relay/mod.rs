@@ -1,5 +1,6 @@
 //! From the outbox to the broker: take, send, record. The rules of order are in the core's `db/outbox`.
 
+mod fate;
 mod pace;
 mod send;
 mod task;

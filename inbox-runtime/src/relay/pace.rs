@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-const SHORTEST_WAIT: Duration = Duration::from_millis(1);
+/// Timers count in milliseconds, so this is until their next tick.
+const SHORTEST_WAIT: Duration = Duration::from_micros(250);
+
+const LINGER_FOR_EACH: Duration = Duration::from_millis(2);
 
 /// What a busy relay adds to the way of a message, at most.
 const LONGEST_LINGER: Duration = Duration::from_millis(50);
@@ -47,9 +50,7 @@ impl Pace {
 /// costs about as much as twenty messages in it, which handlers would pay for under load.
 pub(super) fn linger(messages: usize) -> Duration {
     let others = u32::try_from(messages.saturating_sub(1)).unwrap_or(u32::MAX);
-    (2 * SHORTEST_WAIT)
-        .saturating_mul(others)
-        .min(LONGEST_LINGER)
+    LINGER_FOR_EACH.saturating_mul(others).min(LONGEST_LINGER)
 }
 
 #[cfg(test)]
@@ -62,11 +63,11 @@ mod tests {
         let mut pace = Pace::new(Duration::from_millis(20), start);
         pace.note_look(start);
         pace.note_write(start);
-        let looks = (0..8).map(|_| {
+        let looks = (0..10).map(|_| {
             let now = pace.look_at();
             pace.note_look(now);
             (now - start).as_millis()
         });
-        assert_eq!(Vec::from_iter(looks), [1, 2, 4, 8, 16, 32, 52, 72]);
+        assert_eq!(Vec::from_iter(looks), [0, 0, 1, 2, 4, 8, 16, 32, 52, 72]);
     }
 }

@@ -12,8 +12,9 @@ use inbox_core::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::fate::fate;
 use super::pace::{Pace, linger};
-use super::send::{Tried, WAVE_LIMIT, fate, send};
+use super::send::{Sender, Sending, Tried};
 use crate::connection::{ClosedUnlessDone, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::model::Context;
 use crate::observe::{Clock, RelayWatch, Step};
@@ -25,12 +26,15 @@ const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the last messages to go out. The next start sends the rest.
 const FAREWELL: Duration = Duration::from_secs(5);
 
+/// The longest pause after new messages have found no broker. It may be only their destination that is down.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
 /// So many polls apart the outbox is measured.
 const POLLS_PER_MEASURE: u32 = 5;
 
 /// What an inbox relays with.
 pub(crate) struct Relay {
-    publisher: Arc<dyn Publisher>,
+    sender: Sender,
     pub(crate) watch: Arc<RelayWatch>,
     writes: watch::Receiver<()>,
 }
@@ -38,7 +42,7 @@ pub(crate) struct Relay {
 impl Relay {
     pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables) -> Self {
         Self {
-            publisher,
+            sender: Sender::new(publisher),
             watch: Arc::default(),
             writes: application_writes(tables),
         }
@@ -68,14 +72,16 @@ struct Task<'cx, Db: InboxDatabase> {
     begin: Arc<str>,
     /// Kept between rounds that follow each other closely.
     session: Option<Session<Db>>,
+    /// When the pool wants it back, and when it has been idle for long enough.
     release_at: Option<Instant>,
+    idle_at: Instant,
     pace: Pace,
     measure_at: Instant,
     /// How often the clock had jumped when dates were last corrected.
     redated: Option<u64>,
     has_pending: bool,
     has_due: bool,
-    /// Rounds in a row that could not reach the broker.
+    /// Rounds in a row whose new messages could not reach the broker.
     outages: u32,
 }
 
@@ -85,7 +91,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             isolation: Isolation::ReadCommitted,
             claim_timeout: LOCK_WAIT,
             // A relay that is frozen keeps the lock for so long.
-            idle_limit: WAVE_LIMIT + STATEMENT_LIMIT,
+            idle_limit: STATEMENT_LIMIT,
         });
         // The statistics of a queue are always stale.
         let begin = [&[&*begin], Db::BY_INDEX].concat().join("; ");
@@ -96,6 +102,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             begin: begin.into(),
             session: None,
             release_at: None,
+            idle_at: Instant::now(),
             measure_at: Instant::now(),
             redated: None,
             has_pending: false,
@@ -116,26 +123,34 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         self.pace.look_by(Instant::now());
         while failures == 0 && self.outages == 0 {
             self.try_work(&mut failures).await;
-            if !self.has_pending {
-                break;
+            match self.has_work() {
+                true => {}
+                false if self.relay.sender.is_idle() => break,
+                false => self.wait_for_work().await,
             }
         }
         self.rest().await;
     }
 
+    const fn has_work(&self) -> bool {
+        self.has_pending || self.has_due
+    }
+
     async fn wait_for_work(&mut self) {
-        let idle_at = Instant::now() + RELEASE_AFTER;
-        let release_at = self.release_at.map_or(idle_at, |at| at.min(idle_at));
+        let release_at = self
+            .release_at
+            .map_or(self.idle_at, |at| at.min(self.idle_at));
         loop {
             if release_at <= Instant::now() {
                 self.rest().await;
             }
-            if self.has_pending || self.has_due {
+            if self.has_work() {
                 return;
             }
             tokio::select! {
                 biased;
                 () = self.cx.backlog.published.notified() => self.has_pending = true,
+                () = self.relay.sender.until_answered() => self.has_due = true,
                 () = tokio::time::sleep_until(self.pace.look_at().into()) => return,
                 Ok(()) = self.relay.writes.changed() => self.pace.note_write(Instant::now()),
                 () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
@@ -179,18 +194,29 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         if self.pace.look_at() <= Instant::now() {
             limited(STATEMENT_LIMIT, "the look at the outbox", self.look()).await?;
         }
-        if self.has_pending || self.has_due {
+        if self.has_work() {
             return self.round().await;
         }
         Ok(Duration::ZERO)
     }
 
-    /// With nothing to do that is one statement, which locks nothing.
+    /// With nothing to do that is one statement, which locks nothing and needs no session.
     async fn look(&mut self) -> sqlx::Result<()> {
-        let cx = self.cx;
         self.pace.note_look(Instant::now());
-        let mut conn = ClosedUnlessDone::new(cx.pool.acquire().await?);
-        let mut rows = OutboxRows::<Db>::new(&mut conn.conn, cx.layout.statements());
+        if let Some(mut session) = self.session.take() {
+            self.look_at(session.outbox()).await?;
+            self.session = Some(session);
+        } else {
+            let mut conn = ClosedUnlessDone::new(self.cx.pool.acquire().await?);
+            let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.layout.statements());
+            self.look_at(rows).await?;
+            conn.done();
+        }
+        Ok(())
+    }
+
+    async fn look_at(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
+        let cx = self.cx;
         let look = rows.look().await?;
         cx.clock.note(look.now);
         cx.monitor.database().note_up();
@@ -204,7 +230,6 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         if self.redated != jumps && !rows.redate(Clock::TOLERANCE).await? {
             self.redated = jumps;
         }
-        conn.done();
         Ok(())
     }
 
@@ -214,37 +239,63 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             Some(session) => session,
             None => self.open().await?,
         };
-        let round = match limited(
+        match limited(
             STATEMENT_LIMIT,
-            "reading the outbox",
-            self.take(&mut session),
+            "locking the outbox",
+            self.lock(&mut session),
         )
         .await
         {
             // Another relay is at work, and may not have seen the latest messages.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
                 limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
-                self.session = Some(session);
+                self.keep(session);
                 return Ok(backoff::conflict(1));
             }
-            round => round?,
-        };
-        let tried = send(&*self.relay.publisher, &round.messages).await;
-        let policy = &self.cx.settings.relay;
-        let fates = Vec::from_iter(tried.iter().map(|tried| (tried.0.row, fate(tried, policy))));
-        let is_out = self.report(&tried, &fates);
-        let has_advanced = self.record(&mut session, &round, &fates).await?;
-        self.session = Some(session);
+            locked => locked?,
+        }
+        // They have a round of their own, so that the next does not take their messages again.
+        let tried = self.relay.sender.take_late_answers();
+        if !tried.is_empty() {
+            let round = Round::of_postponed(tried.iter().map(|(message, _)| message));
+            let postponed = Vec::new();
+            self.end(session, &round, &Sending { tried, postponed })
+                .await?;
+            self.has_due = true;
+            return Ok(Duration::ZERO);
+        }
 
-        let has_more = round.is_full || tried.len() < round.messages.len();
+        let reading = async { session.outbox().take(self.has_due).await };
+        let (round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
+        let taken = messages.len();
+        let sending = self.relay.sender.send(messages).await;
+        let has_advanced = self.end(session, &round, &sending).await?;
+
+        let Sending { tried, postponed } = sending;
+        let has_more = round.is_full || tried.len() + postponed.len() < taken;
+        let mut sent = tried.iter().filter(|(_, answer)| answer.is_ok());
+        let has_sent = sent.clone().next().is_some();
         self.has_pending = has_more;
-        self.has_due = has_advanced || (self.has_due && has_more);
-        let has_sent = fates.iter().any(|(_, fate)| *fate == Fate::Sent);
-        Ok(match () {
-            () if is_out => backoff::reconnect(self.outages),
-            () if has_more && (has_sent || tried.is_empty()) => Duration::ZERO,
-            () => linger(tried.len()),
+        // What fails again and again gets a round for each poll, however much it is.
+        self.has_due = has_advanced || (has_more && sent.any(|(message, _)| !message.is_new));
+        if has_sent {
+            self.outages = 0;
+        } else if tried
+            .iter()
+            .any(|(message, answer)| message.is_new && outage(answer).is_some())
+        {
+            self.outages = self.outages.saturating_add(1);
+            return Ok(backoff::reconnect(self.outages).min(OUTAGE_PAUSE));
+        }
+        Ok(match has_more && (has_sent || tried.is_empty()) {
+            true => Duration::ZERO,
+            false => linger(tried.len()),
         })
+    }
+
+    fn keep(&mut self, session: Session<Db>) {
+        self.session = Some(session);
+        self.idle_at = Instant::now() + RELEASE_AFTER;
     }
 
     async fn open(&mut self) -> sqlx::Result<Session<Db>> {
@@ -261,15 +312,41 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
     const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
 
-    async fn take(&mut self, session: &mut Session<Db>) -> sqlx::Result<Round> {
+    async fn lock(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         if Self::LOCKS_WHILE_SENDING {
             session.begin(&self.begin).await?;
             session.outbox().lock().await?;
         }
-        session.outbox().take(self.has_due).await
+        Ok(())
     }
 
-    /// Ends the round. Returns whether rows have become due by it.
+    /// Ends a round. Returns whether rows have become due by it.
+    async fn end(
+        &mut self,
+        mut session: Session<Db>,
+        round: &Round,
+        sending: &Sending,
+    ) -> sqlx::Result<bool> {
+        let policy = &self.cx.settings.relay;
+        let mut fates = Vec::from_iter(
+            sending
+                .tried
+                .iter()
+                .map(|tried| (tried.0.row, fate(tried, policy))),
+        );
+        self.report(&sending.tried, &fates);
+        let postponed = sending.postponed.iter();
+        fates.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
+        let has_advanced = self.record(&mut session, round, &fates).await?;
+        self.keep(session);
+        for (_, fate) in fates {
+            if let Fate::Retry { after, .. } = fate {
+                self.pace.look_by(Instant::now() + after);
+            }
+        }
+        Ok(has_advanced)
+    }
+
     async fn record(
         &mut self,
         session: &mut Session<Db>,
@@ -279,7 +356,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         let _turn = self.cx.turn_to_write().await;
         let recording = async {
             let mut has_advanced = false;
-            if round.is_empty() {
+            if fates.is_empty() && !round.lines_up() {
                 session.roll_back().await?;
             } else {
                 if !Self::LOCKS_WHILE_SENDING {
@@ -299,8 +376,8 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         .await
     }
 
-    /// Counts and logs. Returns whether the round could not reach the broker.
-    fn report(&mut self, tried: &[Tried<'_>], fates: &[(i64, Fate)]) -> bool {
+    /// Counts and logs.
+    fn report(&self, tried: &[Tried], fates: &[(i64, Fate)]) {
         let (mut sent, mut retried) = (0, Vec::new());
         for ((message, answer), (_, fate)) in tried.iter().zip(fates) {
             let envelope = message.envelope.as_ref().ok();
@@ -330,16 +407,16 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             );
         }
         self.relay.watch.count(sent, tried.len() - sent);
-        let is_outage = |error: &&PublishError| matches!(error, PublishError::Failed { .. });
-        if let Some(error) = retried.into_iter().find(is_outage).filter(|_| sent == 0) {
-            self.outages = self.outages.saturating_add(1);
-            self.relay.watch.broker.note_down(error);
-            return true;
+        match tried.iter().find_map(|(_, answer)| outage(answer)) {
+            Some(error) if sent == 0 => self.relay.watch.broker.note_down(error),
+            _ if tried.is_empty() => {}
+            _ => self.relay.watch.broker.note_up(),
         }
-        if !tried.is_empty() {
-            self.outages = 0;
-            self.relay.watch.broker.note_up();
-        }
-        false
     }
+}
+
+/// The error, if it says that the broker was not reached.
+fn outage(answer: &Result<(), PublishError>) -> Option<&PublishError> {
+    let error = answer.as_ref().err();
+    error.filter(|error| matches!(error, PublishError::Failed { .. }))
 }

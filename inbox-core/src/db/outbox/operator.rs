@@ -20,7 +20,7 @@ pub struct OutboxEntry {
     pub destination: String,
     /// The key whose later messages wait for it.
     pub held_key: Option<String>,
-    /// When it was written.
+    /// When it was written; of one that has waited after a delay, when that ended.
     pub created_at: SystemTime,
     /// How often it has failed.
     pub attempts: u32,

@@ -14,6 +14,11 @@ use crate::dead_letter::FailureText;
 pub enum Fate {
     /// The broker has confirmed it.
     Sent,
+    /// Its destination has not answered yet. That is no failure, but it holds its key.
+    Postponed {
+        /// When it is due.
+        after: Duration,
+    },
     /// It is tried again, and holds its key until then.
     Retry {
         /// What was answered.
@@ -37,6 +42,14 @@ impl Fate {
     fn changes<Db: Dialect>(&self) -> (String, Option<&FailureText>) {
         const FAILED: &str = "attempts = attempts + 1, failure = $1";
         let now = Db::CURRENT_TIME;
+        // A delay is no lag. That comes first, because MySQL assigns from left to right.
+        let waiting = |after: &Duration| {
+            format!(
+                "created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END, \
+                 status = 'waiting', held_key = ordering_key, next_attempt_at = {}",
+                Db::now_plus(&after.as_micros().to_string())
+            )
+        };
         match self {
             Self::Sent => (
                 format!(
@@ -44,15 +57,16 @@ impl Fate {
                 ),
                 None,
             ),
+            Self::Postponed { after } => (waiting(after), None),
             Self::Retry {
                 failure,
                 after,
                 is_unroutable,
             } => (
                 format!(
-                    "status = 'waiting', {FAILED}, held_key = ordering_key, next_attempt_at = {}, \
+                    "{}, {FAILED}, \
                      unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, {now}) END",
-                    Db::now_plus(&after.as_micros().to_string()),
+                    waiting(after),
                 ),
                 Some(failure),
             ),
@@ -75,25 +89,25 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             alike.entry(fate).or_default().push(*row);
         }
         for (fate, rows) in alike {
-            let ((changes, failure), rows) = (fate.changes::<Db>(), has_id(rows));
+            let ((changes, failure), rows) = (fate.changes::<Db>(), unsent(rows));
             let Some(failure) = failure else {
                 self.update(&changes, &rows).await?;
                 continue;
             };
-            let update = format!(
-                "UPDATE {} SET {changes} WHERE {rows} AND sent_at IS NULL",
-                self.table
-            );
+            let update = format!("UPDATE {} SET {changes} WHERE {rows}", self.table);
             let update = Query::<Db>::new(update).text(failure.as_str()).uncached();
             update.execute(self.conn).await?;
         }
         if !round.behind.is_empty() {
             let lined_up = "status = 'waiting', held_key = ordering_key, next_attempt_at = NULL";
-            let rows = has_id(round.behind.iter().copied());
-            self.update(lined_up, &format!("{rows} AND sent_at IS NULL"))
-                .await?;
+            self.update(lined_up, &unsent(round.behind.clone())).await?;
         }
         let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
         self.advance(&keys).await
     }
+}
+
+/// These rows, unless another relay has sent them meanwhile. No index serves that, so none leads to rows of writers.
+fn unsent(rows: Vec<i64>) -> String {
+    format!("{} AND COALESCE(status, '') <> 'sent'", has_id(rows))
 }

@@ -28,6 +28,8 @@ pub struct Unsent {
     pub key: Option<String>,
     /// The message; an error when somebody changed what was written.
     pub envelope: Result<Envelope, InvalidDocument>,
+    /// Whether it has not waited yet.
+    pub is_new: bool,
     /// How often it has failed.
     pub attempts: u32,
     /// For how long every attempt has found it unroutable.
@@ -54,6 +56,7 @@ impl Unsent {
             destination: row.text(1)?,
             key: row.optional_text(2)?,
             envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
+            is_new: false,
             attempts: row.integer(5)?,
             unroutable_for: Duration::from_micros(row.integer(6)?),
             bytes: row.integer(7)?,
@@ -63,11 +66,10 @@ impl Unsent {
     }
 }
 
-/// What one round of a relay works on.
+/// What one round of a relay has found besides its messages.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// Those of one key are the next of that key, in their order.
-    pub messages: Vec<Unsent>,
+    messages: Vec<Unsent>,
     /// Whether more may be ready than it has taken.
     pub is_full: bool,
     /// Rows that have to wait behind another.
@@ -77,23 +79,34 @@ pub struct Round {
 }
 
 impl Round {
-    /// Whether it has nothing to send and nothing to record.
+    /// One that takes nothing, and records what became of messages that an earlier one has postponed.
+    pub fn of_postponed<'m>(messages: impl Iterator<Item = &'m Unsent>) -> Self {
+        let lines = messages.filter_map(|message| message.key.clone()).collect();
+        Self {
+            lines,
+            ..Self::default()
+        }
+    }
+
+    /// Whether it has something to record even if it sends nothing.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.messages.is_empty() && self.behind.is_empty()
+    pub const fn lines_up(&self) -> bool {
+        !self.behind.is_empty()
     }
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Reads the oldest pending messages, and `with_due` also those that have waited long enough.
-    pub async fn take(&mut self, with_due: bool) -> sqlx::Result<Round> {
+    /// Reads the oldest pending messages, and `with_due` also those that have waited long enough. Those of one key
+    /// are the next of that key, in their order.
+    pub async fn take(&mut self, with_due: bool) -> sqlx::Result<(Round, Vec<Unsent>)> {
         let mut round = Round::default();
         if with_due {
             self.take_due(&mut round).await?;
         }
         self.take_pending(&mut round).await?;
         self.read_large_payloads(&mut round).await?;
-        Ok(round)
+        let messages = std::mem::take(&mut round.messages);
+        Ok((round, messages))
     }
 
     async fn take_pending(&mut self, round: &mut Round) -> sqlx::Result<()> {
@@ -105,7 +118,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let pending = OutboxState::Pending.oldest_first("");
         for message in self.read(&is_free, &pending, round).await? {
             if message.may_go {
-                round.messages.push(message);
+                round.messages.push(Unsent {
+                    is_new: true,
+                    ..message
+                });
             } else {
                 round.behind.push(message.row);
                 round.lines.extend(message.key);

@@ -192,6 +192,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 8
             ("step", Id(MAX_ID_BYTES), Always),
             ("signature", NOTE, Sometimes),
             ("answer", PAYLOAD, Sometimes),
+            ("payload_hash", Bytes(33), Sometimes),
             ("leased_by", Text(32), Always),
             ("leased_until", Time, Always),
             ("written_at", Time, Always),

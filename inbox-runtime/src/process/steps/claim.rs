@@ -10,7 +10,7 @@ use super::skip::compare_duplicates;
 use super::starts::{self, Start};
 use crate::model::Retry;
 use crate::observe::Step;
-use crate::process::worker::{Abort, Barred, Group, Worker, guarded};
+use crate::process::worker::{Abort, Barred, Group, Worker, guarded, statement};
 
 /// Returns the open transaction. Every member that has a claim in it may be handled.
 pub(crate) async fn claim<Db: InboxDatabase>(
@@ -24,6 +24,10 @@ pub(crate) async fn claim<Db: InboxDatabase>(
     wait_for_permit(worker, group).await?;
     let start = starts::count(worker, group).await?;
     let mut session = insert_claims(worker, group, start).await?;
+    if group.handler.spec.has_steps && Box::pin(is_in_a_call(worker, group, &mut session)).await? {
+        worker.roll_back(session).await;
+        return Err(Retry::InProgressElsewhere.into());
+    }
     // The claim comes first: other workers do not stop for a message that will not run anyway.
     if start == Start::Suspect && group.claimed().any(|member| member.stored_copy().is_none()) {
         worker.roll_back(session).await;
@@ -50,10 +54,49 @@ pub(crate) async fn claim<Db: InboxDatabase>(
         return Err(Retry::Requeue.into());
     }
     compare_duplicates(worker.cx, group, &mut session).await?;
-    if group.handler.spec.isolation != Isolation::ReadCommitted {
-        Box::pin(hold_leases(group, &mut session)).await?;
-    }
+    hold_leases(group, &mut session).await?;
     Ok(session)
+}
+
+/// The claim that counts, for a handler whose steps are done. That attempt has begun, so no limit and no shutdown stops it.
+pub(crate) async fn claim_behind_steps<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    if group.permit.is_none() {
+        group.permit = Some(
+            worker
+                .cx
+                .exclusive_among(group.handler.spec.mode)
+                .shared()
+                .await,
+        );
+    }
+    let mut session = insert_claims(worker, group, Start::Ordinary).await?;
+    group.reach(worker.cx, Step::AfterClaim);
+    if let Some(barred) = group.members[0].stored_copy() {
+        return Err(Abort::Barred(barred, Box::new(session)));
+    }
+    hold_leases(group, &mut session).await?;
+    Ok(session)
+}
+
+/// A copy holds no claim during a call, and its open start looks like a crash. The lease of its step tells.
+async fn is_in_a_call<Db: InboxDatabase>(
+    worker: &mut Worker<'_, Db>,
+    group: &mut Group<Db>,
+    session: &mut Session<Db>,
+) -> Result<bool, Retry> {
+    let (handler, member) = group.first();
+    if member.earlier().starts == 0 {
+        return Ok(false);
+    }
+    let mut steps = session.steps(member.key(handler));
+    statement(
+        "reading the steps",
+        steps.is_leased(worker.cx.settings.lease),
+    )
+    .await
 }
 
 /// A transaction with a snapshot cannot change a row that was renewed since. Its lock takes the place of renewals.
@@ -61,9 +104,12 @@ async fn hold_leases<Db: InboxDatabase>(
     group: &Group<Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Retry> {
+    if group.handler.spec.isolation == Isolation::ReadCommitted {
+        return Ok(());
+    }
     let leases: Vec<_> = group.kept_rows().map(|row| row.lease).collect();
     for lease in leases {
-        guarded(session.messages().hold(lease)).await?;
+        Box::pin(guarded(session.messages().hold(lease))).await?;
     }
     Ok(())
 }

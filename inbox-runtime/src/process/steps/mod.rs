@@ -14,7 +14,7 @@ mod settle;
 mod skip;
 pub(super) mod starts;
 
-pub(super) use claim::claim;
+pub(super) use claim::{claim, claim_behind_steps};
 pub(super) use commit::commit;
 pub(super) use fence::{Fence, fence};
 pub(super) use handle::{call, handle};

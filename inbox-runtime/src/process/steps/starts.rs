@@ -92,11 +92,9 @@ pub(crate) async fn end<Db: InboxDatabase>(
     }
     // This waits out an outage. The delivery may not survive that, and then nobody else knows of the start.
     for _ in 0..TRIES_TO_END {
-        let session = match worker.try_session().await {
-            Err(_) => worker.session().await,
-            session => session,
+        let Ok(mut session) = worker.session_despite_shutdown().await else {
+            return;
         };
-        let Ok(mut session) = session else { return };
         let forgetting = session.forget_start(&worker.cx.begin, member.key(handler), is_duplicate);
         if statement("ending the start", Box::pin(forgetting))
             .await

@@ -120,6 +120,14 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         }
     }
 
+    /// The same, for what must be finished: it tries once even after the shutdown.
+    pub(crate) async fn session_despite_shutdown(&mut self) -> Result<Session<Db>, Retry> {
+        match self.try_session().await {
+            Err(_) => self.session().await,
+            session => session,
+        }
+    }
+
     /// Its session, or a new one if the database gives it at the first try.
     pub(crate) async fn try_session(&mut self) -> Result<Session<Db>, Retry> {
         if let Some(session) = self.session.take() {

@@ -17,6 +17,8 @@ pub(crate) enum Fault {
     /// It arrives, and its confirm does not.
     Unconfirmed,
     Panic,
+    /// It arrives, and is confirmed when the post has recovered.
+    Hanging,
 }
 
 impl Fault {
@@ -32,7 +34,7 @@ impl Fault {
                 reason,
             },
             Self::Unroutable => PublishError::Unroutable { destination },
-            Self::Down | Self::Unconfirmed => PublishError::Failed {
+            Self::Down | Self::Unconfirmed | Self::Hanging => PublishError::Failed {
                 destination,
                 source: reason.into(),
             },
@@ -75,7 +77,7 @@ impl Post {
     }
 
     pub(crate) fn recover(&self) {
-        self.fail(|_| None);
+        self.0.lock().unwrap().rule = None;
     }
 
     /// Keeps confirms back until the result is dropped.
@@ -139,7 +141,7 @@ impl Publisher for Post {
         let (fault, hold) = {
             let (notes, name) = (&mut *self.0.lock().unwrap(), name(envelope));
             let fault = notes.rule.as_ref().and_then(|rule| rule(&name));
-            if matches!(fault, None | Some(Fault::Unconfirmed)) {
+            if matches!(fault, None | Some(Fault::Unconfirmed | Fault::Hanging)) {
                 notes
                     .arrived
                     .push((destination.to_owned(), envelope.clone()));
@@ -147,6 +149,11 @@ impl Publisher for Post {
             notes.tried.push(name);
             (fault, notes.hold.clone())
         };
+        if fault == Some(Fault::Hanging) {
+            let has_recovered = || self.0.lock().unwrap().rule.is_none();
+            eventually("the post recovers", || async { has_recovered() }).await;
+            return Ok(());
+        }
         if let Some(mut held) = hold {
             let _dropped = held.changed().await;
         }

@@ -28,7 +28,7 @@ on_each_database! {
         scene.post.until_tried("a-1", 1).await;
         first.abort();
         several_polls().await;
-        assert_eq!(scene.count("inbox_outbox WHERE status = 'pending'").await, 2);
+        assert_eq!(scene.count("inbox_outbox WHERE sent_at IS NULL").await, 2);
         let second = start(scene.relay()).await;
         scene.post.until_tried("a-1", 2).await;
         drop(hold);
@@ -57,6 +57,28 @@ on_each_database! {
             running.stop().await;
         }))
         .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_destination_that_does_not_answer_holds_up_no_other_and_its_late_confirm_counts() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["a-1"], Fault::Hanging);
+        scene.publish(&["a-1", "a-2"]).await;
+        let running = start(scene.relay()).await;
+        scene.post.until_tried("a-1", 1).await;
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        write(&mut tx, "b-1").await;
+        for (name, key) in [("a-3", "a"), ("b-2", "b"), ("c-1", "c")] {
+            tx.publish("other", name).key(key).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        scene.until_rows(1, "status = 'sent'").await;
+        assert_eq!(scene.post.names(), ["a-1", "c-1"]);
+        scene.post.recover();
+        scene.until_rows(6, "status = 'sent' AND attempts = 0").await;
+        running.stop().await;
+        scene.post.expect(&["a-1", "a-2", "a-3", "b-1", "b-2", "c-1"]).await;
+        assert_eq!(scene.post.tries("a-1"), 1);
     }
 
     /// K25. More than a round takes, in more lines than one statement reads.
@@ -92,8 +114,15 @@ on_each_database! {
         tx.commit().await.unwrap();
         scene.post.expect(&["a-1", "soon"]).await;
         several_polls().await;
-        running.stop().await;
         assert_eq!(scene.post.tries("a-never"), 0);
+
+        // Its delay is no lag when it fails.
+        scene.post.fail(|_| Some(Fault::Refused));
+        let (written, due) = (Db::in_seconds(-3600), Db::in_seconds(-1));
+        scene.run(&format!("UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'")).await;
+        scene.until_rows(1, "status = 'waiting'").await;
+        running.stop().await;
+        assert!(scene.outbox().await.size().await.unwrap().lag < HOUR / 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]

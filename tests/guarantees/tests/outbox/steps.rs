@@ -145,6 +145,8 @@ on_each_database! {
         scene.run(&format!("UPDATE inbox_steps SET leased_until = {}", Db::in_seconds(-60))).await;
         eventually("the lease is renewed", || async { Db::number(&scene.sandbox.pool, &leased).await == 1 }).await;
 
+        // As if the first were a redelivery on its last attempt: its open start is no crash.
+        scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 4, 1, '')").await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
         let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await).source("orders", copies.queue("orders"));
@@ -176,6 +178,27 @@ on_each_database! {
         assert_eq!(scene.sandbox.balance("acc-1").await, 77);
     }
 
+    #[inbox_handler(consumer = "billing")]
+    async fn rejects_the_first(order: OrderPlaced, steps: Steps<Db>, id: MessageId, card: State<Card>) -> Result<(), HandlerError> {
+        let is_first = order.account == "acc-1";
+        charge(order, steps, id, card).await?;
+        if is_first { Err(HandlerError::reject("not this one")) } else { Ok(()) }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_answer_for_another_payload_under_the_id_is_a_collision() {
+        let (scene, card) = with_card::<Db>().await;
+        process(&scene, &card, rejects_the_first::handler()).await;
+        scene.run("DELETE FROM inbox_messages").await;
+        let other = String::from_utf8_lossy(&order("").payload).replace("acc-1", "acc-2");
+        scene.broker.publish("orders", inbox_runtime::Envelope::new(other).id("m-1"));
+        let running = start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions()).await;
+        all_acked(&scene.broker).await;
+        running.stop().await;
+        assert!(scene.sandbox.dead_letter_texts().await[0].contains("another payload"));
+        assert_eq!((card.calls(), scene.sandbox.ledger_total().await), (1, 0));
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn answers_go_with_the_retention_unless_a_dead_letter_needs_them() {
         let (scene, card) = with_card::<Db>().await;
@@ -202,14 +225,8 @@ async fn an_answer_is_stored_although_the_connection_was_lost_during_the_call() 
     let running = start(inbox(&scene, &card, postgres::charge::handler())).await;
     card.until_called().await;
     let sessions = "pg_stat_activity WHERE datname = current_database() AND query LIKE '%COMMIT'";
-    assert_eq!(
-        scene
-            .count(&format!(
-                "{sessions} AND state = 'idle' AND pg_terminate_backend(pid)"
-            ))
-            .await,
-        1
-    );
+    let end = format!("SELECT count(pg_terminate_backend(pid)) FROM {sessions} AND state = 'idle'");
+    assert_eq!(Postgres::number(&scene.sandbox.pool, &end).await, 1);
     drop(hold);
     all_acked(&scene.broker).await;
     running.stop().await;
@@ -264,7 +281,7 @@ async fn a_changed_program_and_a_misuse_are_told_and_nothing_is_called() {
         ("slow", "did not finish within 2s"),
     ];
     for (id, _) in cases {
-        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', 'charge -> i64', x'37', '', '', '2100')")).await;
+        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', 'charge -> i64', x'37', NULL, '', '', '2100')")).await;
         scene.broker.publish("orders", order(id));
     }
     process(&scene, &card, variants::handler()).await;
@@ -374,6 +391,7 @@ async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
             (stopped.cut_off, scene.sandbox.attempts("m-1").await),
             ((!answers).into(), 0)
         );
+        assert_eq!(scene.sandbox.ledger_total().await, i64::from(answers));
         drop(hold);
         process(&scene, &card, sqlite::charge::handler()).await;
         assert_eq!(card.calls(), if answers { 1 } else { 2 });

@@ -6,7 +6,7 @@ use inbox_guarantees::{OrderPlaced, eventually, on_each_database, order, unique}
 use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
 use sqlx::Postgres;
 
-use crate::scene::{HOUR, Scene, several_polls, start};
+use crate::scene::{HOUR, SECOND, Scene, several_polls, start};
 
 /// Tables of which only the outbox has another name.
 async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
@@ -65,4 +65,34 @@ async fn postgres_wakes_the_relay_of_another_process() {
     scene.broker.publish("orders", order("m-1"));
     scene.post.expect(&["charged"]).await;
     tokio::join!(relay.stop(), service.stop());
+}
+
+/// A relay of this process would wake without it, so the test listens in its place.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_application_notifies_the_channel_that_relays_listen_to() {
+    let scene = Scene::<Postgres>::new().await;
+    let relay = start(scene.relay().listen_notify()).await;
+    let listens = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+    eventually("it listens", || async { scene.count(listens).await == 1 }).await;
+    let listen = format!("SELECT query FROM {listens}");
+    let listen: String = sqlx::query_scalar(sqlx::AssertSqlSafe(listen))
+        .fetch_one(&scene.sandbox.pool)
+        .await
+        .unwrap();
+    let mut listener = sqlx::postgres::PgListener::connect_with(&scene.sandbox.pool)
+        .await
+        .unwrap();
+    sqlx::raw_sql(sqlx::AssertSqlSafe(listen))
+        .execute(&mut listener)
+        .await
+        .unwrap();
+
+    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    tx.publish("events", "placed").notify().await.unwrap();
+    tx.commit().await.unwrap();
+    tokio::time::timeout(120 * SECOND, listener.recv())
+        .await
+        .unwrap()
+        .unwrap();
+    relay.stop().await;
 }
