@@ -63,10 +63,12 @@ macro_rules! driver {
             }
 
             fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>> {
-                sqlx::Row::try_get(row, column).or_else(|_| {
-                    let narrow: i32 = sqlx::Row::try_get(row, column)?;
-                    Ok(Some(narrow.into()))
-                })
+                let value = sqlx::Row::try_get_raw(row, column)?;
+                if <i64 as sqlx::Type<Self>>::compatible(&sqlx::ValueRef::type_info(&value)) {
+                    return sqlx::Row::try_get(row, column);
+                }
+                let narrow: Option<i32> = sqlx::Row::try_get(row, column)?;
+                Ok(narrow.map(i64::from))
             }
         }
     };

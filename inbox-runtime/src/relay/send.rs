@@ -14,14 +14,11 @@ use inbox_core::{Envelope, PublishError, Publisher, Unsent};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How many messages are sent at a time.
-const WAVE: usize = 128;
-
-/// How long a round waits for a wave, and for how long it begins new ones.
+/// How long a round waits for a wave, which is the first message of each line, and for how long it begins new ones.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long a call may take. Publishers give up sooner by themselves, and say why.
-const CALL_LIMIT: Duration = Duration::from_secs(5 * 60);
+const CALL_LIMIT: Duration = Duration::from_secs(10 * 60);
 
 /// With so many late calls it is the broker that does not answer, and nothing more is sent.
 const MOST_LATE: usize = 64;
@@ -68,7 +65,7 @@ impl Sender {
         let (began, mut lines, mut sending) = (Instant::now(), lines(messages), Sending::default());
         while !lines.is_empty() && began.elapsed() < PATIENCE {
             let (mut wave, mut behind) = (HashMap::<_, Vec<_>>::new(), HashMap::new());
-            for mut line in lines.drain(..lines.len().min(WAVE)) {
+            for mut line in std::mem::take(&mut lines) {
                 let Some(first) = line.pop_front() else {
                     continue;
                 };
@@ -149,13 +146,13 @@ impl Sender {
 }
 
 /// A line for each key, and one for each message without.
-fn lines(messages: Vec<Unsent>) -> VecDeque<VecDeque<Unsent>> {
-    let (mut lines, mut of_key) = (VecDeque::new(), HashMap::new());
+fn lines(messages: Vec<Unsent>) -> Vec<VecDeque<Unsent>> {
+    let (mut lines, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
         let (new, key) = (lines.len(), message.key.clone());
         let line = key.map_or(new, |key| *of_key.entry(key).or_insert(new));
         if line == new {
-            lines.push_back(VecDeque::new());
+            lines.push(VecDeque::new());
         }
         lines[line].push_back(message);
     }

@@ -9,7 +9,7 @@ use crate::db::driver::{Query, Row};
 use crate::message::{Envelope, InvalidDocument};
 
 /// How many rows one reading takes.
-const ROWS: usize = 512;
+const ROWS: usize = 1024;
 
 /// How many bytes of payload a round has in memory: this much in small ones, and as much in others.
 const BYTES: usize = 16 << 20;

@@ -85,8 +85,8 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn three_relays_keep_the_order_of_each_key_through_failures() {
         let scene = Scene::<Db>::new().await;
-        let names = names(80, 10);
-        let (before, during) = names.split_at(600);
+        let names = names(120, 10);
+        let (before, during) = names.split_at(1080);
         scene.publish(before).await;
         let first_tries = std::sync::Mutex::new(std::collections::HashSet::new());
         scene.post.fail(move |name| {

@@ -189,7 +189,7 @@ on_each_database! {
     async fn an_answer_for_another_payload_under_the_id_is_a_collision() {
         let (scene, card) = with_card::<Db>().await;
         process(&scene, &card, rejects_the_first::handler()).await;
-        scene.run("DELETE FROM inbox_messages").await;
+        scene.run("DELETE FROM inbox_dead_letters").await;
         let other = String::from_utf8_lossy(&order("").payload).replace("acc-1", "acc-2");
         scene.broker.publish("orders", inbox_runtime::Envelope::new(other).id("m-1"));
         let running = start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions()).await;
