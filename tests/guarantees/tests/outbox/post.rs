@@ -54,6 +54,7 @@ struct Notes {
     arrived: Vec<(String, Envelope)>,
     tried: Vec<String>,
     rule: Option<Rule>,
+    first_rule: Option<Rule>,
     hold: Option<watch::Receiver<()>>,
 }
 
@@ -70,6 +71,10 @@ fn name(envelope: &Envelope) -> String {
 impl Post {
     pub(crate) fn fail(&self, rule: impl Fn(&str) -> Option<Fault> + Send + 'static) {
         self.0.lock().unwrap().rule = Some(Box::new(rule));
+    }
+
+    pub(crate) fn fail_first_tries(&self, rule: impl Fn(&str) -> Option<Fault> + Send + 'static) {
+        self.0.lock().unwrap().first_rule = Some(Box::new(rule));
     }
 
     pub(crate) fn fail_these(&self, names: &'static [&'static str], fault: Fault) {
@@ -140,7 +145,13 @@ impl Publisher for Post {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let (fault, hold) = {
             let (notes, name) = (&mut *self.0.lock().unwrap(), name(envelope));
-            let fault = notes.rule.as_ref().and_then(|rule| rule(&name));
+            let first_rule = notes
+                .first_rule
+                .as_ref()
+                .filter(|_| !notes.tried.contains(&name));
+            let fault = first_rule
+                .or(notes.rule.as_ref())
+                .and_then(|rule| rule(&name));
             if matches!(fault, None | Some(Fault::Unconfirmed | Fault::Hanging)) {
                 notes
                     .arrived

@@ -88,11 +88,9 @@ on_each_database! {
         let names = names(120, 10);
         let (before, during) = names.split_at(1080);
         scene.publish(before).await;
-        let first_tries = std::sync::Mutex::new(std::collections::HashSet::new());
-        scene.post.fail(move |name| {
-            let is_first = first_tries.lock().unwrap().insert(name.to_owned());
+        scene.post.fail_first_tries(|name| {
             let fault = fastrand::choice([Fault::Down, Fault::Refused, Fault::Unconfirmed]);
-            fault.filter(|_| is_first && (name.ends_with("-2") || fastrand::u8(..10) == 0))
+            fault.filter(|_| name.ends_with("-2") || fastrand::u8(..10) == 0)
         });
         let relays = join_all([(); 3].map(|()| start(scene.relay()))).await;
         for some in during.chunks(20) {
@@ -100,6 +98,7 @@ on_each_database! {
         }
         scene.post.expect(&names).await;
         scene.until_rows(0, "status <> 'sent'").await;
+        assert!(scene.post.tries("k0-2") > 1);
         join_all(relays.into_iter().map(|relay| relay.stop())).await;
     }
 
