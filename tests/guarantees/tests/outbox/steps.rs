@@ -145,8 +145,8 @@ on_each_database! {
         scene.run(&format!("UPDATE inbox_steps SET leased_until = {}", Db::in_seconds(-60))).await;
         eventually("the lease is renewed", || async { Db::number(&scene.sandbox.pool, &leased).await == 1 }).await;
 
-        // As if the first were a redelivery on its last attempt: its open start is no crash.
-        scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 4, 1, '')").await;
+        // As if the first were on its last attempt after four crashes: its open start is no crash.
+        scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 5, '')").await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
         let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await).source("orders", copies.queue("orders"));
