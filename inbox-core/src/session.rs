@@ -65,6 +65,12 @@ impl<Db: InboxDatabase> Layout<Db> {
         Db::begin_text(&self.statements, options).into()
     }
 
+    /// How many bytes the database takes as one value.
+    #[must_use]
+    pub fn largest_payload(&self) -> u64 {
+        self.target.largest_payload
+    }
+
     /// Runs one batch of a purge on a connection of the pool, in a transaction of its own.
     ///
     /// # Errors

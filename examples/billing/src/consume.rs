@@ -72,7 +72,9 @@ async fn write_receipt(
 
 pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, String> {
     let pool = database().await?;
-    let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,inbox_runtime=info".to_owned());
+    // RabbitMQ's client logs an error for each queue that is asked for before it is made.
+    let filter = std::env::var("RUST_LOG")
+        .unwrap_or_else(|_| "warn,inbox_runtime=info,lapin=off".to_owned());
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false)

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, Mode, StateMap};
+use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, Mode, Session, StateMap};
 use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::sync::CancellationToken;
@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::backlog::Backlog;
 use super::job::Job;
 use super::settings::Settings;
+use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::observe::{Clock, Monitor, StepHook};
 use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
 
@@ -51,6 +52,17 @@ pub(crate) struct Context<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Context<Db> {
+    /// For a task that keeps its connection for a while.
+    pub(crate) async fn open_session(&self) -> sqlx::Result<Session<Db>> {
+        let opening = Session::open(&self.pool, Arc::clone(&self.layout));
+        limited(
+            STATEMENT_LIMIT,
+            "taking a connection from the pool",
+            opening,
+        )
+        .await
+    }
+
     /// Sends a job to whoever works on it next.
     pub(crate) fn submit(&self, job: Job<Db>) {
         if !job.is_to_be_stored() {

@@ -66,12 +66,19 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
 impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     async fn serve(&mut self, begun: &mut Begun<Db>) -> Result<(), Abort<Db>> {
         let cx = self.worker.cx;
+        let most = cx.layout.largest_payload();
         // Early enough for one renewal to fail.
         let next_renewal = || Instant::now() + cx.settings.lease / 3;
         let mut renew_at = next_renewal();
         while let Some(asked) = begun.run(cx, renew_at).await {
             match asked {
                 Asked::Start(step, reply) => _ = reply.send(self.start(step).await?),
+                // It would fail like an outage, which costs no attempt, and the call be repeated for ever.
+                Asked::Remember(step, answer, _) if answer.json.len() as u64 > most => begun.fail(format!(
+                    "the answer of the step `{step}` has {} bytes as JSON, and the database takes {most}; return a \
+                     reference to it",
+                    answer.json.len()
+                )),
                 Asked::Remember(step, answer, reply) => {
                     _ = reply.send(self.remember(&step, &answer).await?)
                 }

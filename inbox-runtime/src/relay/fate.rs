@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use inbox_core::{FailureText, Fate, OnDeadLetter, PublishError};
+use inbox_core::{FailureText, Fate, InboxDatabase, OnDeadLetter, PublishError};
 
 use super::send::Tried;
-use crate::model::RelayPolicy;
+use crate::model::{Context, RelayPolicy};
+use crate::observe::{RelayWatch, Step};
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);
 const LONGEST_DELAY: Duration = Duration::from_secs(10);
@@ -29,4 +30,52 @@ pub(super) fn fate((message, answer): &Tried, policy: &RelayPolicy) -> Fate {
         after: after.min(LONGEST_DELAY),
         is_unroutable,
     }
+}
+
+/// Counts and logs.
+pub(super) fn report<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    watch: &RelayWatch,
+    tried: &[Tried],
+    fates: &[(i64, Fate)],
+) {
+    let (mut sent, mut retried) = (0, Vec::new());
+    for ((message, answer), (_, fate)) in tried.iter().zip(fates) {
+        let envelope = message.envelope.as_ref().ok();
+        let message_id = envelope.and_then(|envelope| envelope.id.as_deref());
+        match (answer, fate) {
+            (Ok(()), _) => {
+                sent += 1;
+                cx.hook
+                    .reach(Step::AfterPublish, message_id.unwrap_or_default());
+            }
+            (_, Fate::Dead { failure, holds_key }) => tracing::error!(
+                outbox_id = message.row,
+                message_id,
+                failure = failure.as_str(),
+                holds_its_key = *holds_key && message.key.is_some(),
+                "a message of the outbox was set aside; retry or discard it"
+            ),
+            (Err(error), _) => retried.push(error),
+        }
+    }
+    if let Some(first) = retried.first() {
+        tracing::warn!(
+            messages = retried.len(),
+            error = FailureText::of_error(*first).as_str(),
+            "messages of the outbox were not published; they are tried again"
+        );
+    }
+    watch.count(sent, tried.len() - sent);
+    match tried.iter().find_map(|(_, answer)| outage(answer)) {
+        Some(error) if sent == 0 => watch.broker.note_down(error),
+        _ if tried.is_empty() => {}
+        _ => watch.broker.note_up(),
+    }
+}
+
+/// The error, if it says that the broker was not reached.
+pub(super) fn outage(answer: &Result<(), PublishError>) -> Option<&PublishError> {
+    let error = answer.as_ref().err();
+    error.filter(|error| matches!(error, PublishError::Failed { .. }))
 }

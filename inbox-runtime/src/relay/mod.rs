@@ -2,6 +2,7 @@
 
 mod fate;
 mod pace;
+mod round;
 mod send;
 mod task;
 

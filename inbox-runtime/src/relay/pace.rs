@@ -1,5 +1,6 @@
 //! When the relay looks at the outbox next, and how long it lets messages gather.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Timers count in milliseconds, so this is until their next tick.
@@ -15,6 +16,8 @@ pub(super) struct Pace {
     look_at: Instant,
     /// When a transaction of the application last wrote to the outbox.
     written_at: Option<Instant>,
+    /// When rows are due that this relay has put off.
+    due: BTreeSet<Instant>,
 }
 
 impl Pace {
@@ -23,11 +26,18 @@ impl Pace {
             poll_interval,
             look_at: now,
             written_at: None,
+            due: BTreeSet::new(),
         }
     }
 
-    pub(super) const fn look_at(&self) -> Instant {
-        self.look_at
+    pub(super) fn look_at(&self) -> Instant {
+        self.due
+            .first()
+            .map_or(self.look_at, |due| self.look_at.min(*due))
+    }
+
+    pub(super) fn note_due(&mut self, moment: Instant) {
+        self.due.insert(moment);
     }
 
     pub(super) fn look_by(&mut self, moment: Instant) {
@@ -41,6 +51,7 @@ impl Pace {
     }
 
     pub(super) fn note_look(&mut self, now: Instant) {
+        self.due.retain(|due| *due > now);
         let since_write = self.written_at.map_or(Duration::MAX, |at| now - at);
         self.look_at = now + since_write.max(SHORTEST_WAIT).min(self.poll_interval);
     }
@@ -56,6 +67,20 @@ pub(super) fn linger(messages: usize) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_look_forgets_what_is_due_before_the_next_poll() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut pace = Pace::new(60 * second, start);
+        pace.note_due(start + 5 * second);
+        pace.note_due(start + second);
+        let looks = (0..4).map(|_| {
+            let now = pace.look_at();
+            pace.note_look(now);
+            (now - start).as_secs()
+        });
+        assert_eq!(Vec::from_iter(looks), [0, 1, 5, 65]);
+    }
 
     #[test]
     fn looks_after_a_write_come_ever_less_often_until_they_are_polls() {

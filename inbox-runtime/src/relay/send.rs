@@ -60,7 +60,7 @@ impl Sender {
         }
     }
 
-    /// Leaves out what it has no time for, and what is behind a message that was not confirmed.
+    /// Leaves out what is behind a message that has failed or is postponed.
     pub(super) async fn send(&mut self, messages: Vec<Unsent>) -> Sending {
         let (began, mut lines, mut sending) = (Instant::now(), lines(messages), Sending::default());
         while !lines.is_empty() && began.elapsed() < PATIENCE {
@@ -84,6 +84,11 @@ impl Sender {
                 sending.tried.push((message, answer));
             }
         }
+        // What it had no time for lines up, so that a slow key is out of the way of new messages.
+        let next = lines.iter().filter_map(VecDeque::front);
+        sending
+            .postponed
+            .extend(next.map(|message| (message.row, Duration::ZERO)));
         sending
     }
 

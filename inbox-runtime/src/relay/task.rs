@@ -1,4 +1,4 @@
-//! The relay's task. Every process may have one; they take turns under a lock, a round each.
+//! When a relay works. Every process may have one; they take turns under a lock, a round each.
 //!
 //! It may be dropped, and its process may die, at any await: what was sent and not recorded is sent again, with its id.
 
@@ -6,18 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::{
-    ErrorClass, FailureText, Fate, InboxDatabase, Isolation, OutboxRows, PublishError, Publisher,
-    Round, Session, Tables, TransactionOptions, application_writes,
+    ErrorClass, FailureText, InboxDatabase, Isolation, OutboxRows, Publisher, Session, Tables,
+    TransactionOptions, application_writes,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::fate::fate;
-use super::pace::{Pace, linger};
-use super::send::{Sender, Sending, Tried};
-use crate::connection::{ClosedUnlessDone, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use super::pace::Pace;
+use super::send::Sender;
+use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
 use crate::model::Context;
-use crate::observe::{Clock, RelayWatch, Step};
+use crate::observe::{Clock, RelayWatch};
 use crate::wait::backoff;
 
 /// How long a round waits for that of another relay before it asks again.
@@ -26,15 +25,12 @@ const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the last messages to go out. The next start sends the rest.
 const FAREWELL: Duration = Duration::from_secs(5);
 
-/// The longest pause after new messages have found no broker. It may be only their destination that is down.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-
 /// So many polls apart the outbox is measured.
 const POLLS_PER_MEASURE: u32 = 5;
 
 /// What an inbox relays with.
 pub(crate) struct Relay {
-    sender: Sender,
+    pub(super) sender: Sender,
     pub(crate) watch: Arc<RelayWatch>,
     writes: watch::Receiver<()>,
 }
@@ -66,23 +62,23 @@ impl Relay {
     }
 }
 
-struct Task<'cx, Db: InboxDatabase> {
-    cx: &'cx Context<Db>,
-    relay: Relay,
-    begin: Arc<str>,
+pub(super) struct Task<'cx, Db: InboxDatabase> {
+    pub(super) cx: &'cx Context<Db>,
+    pub(super) relay: Relay,
+    pub(super) begin: Arc<str>,
     /// Kept between rounds that follow each other closely.
-    session: Option<Session<Db>>,
+    pub(super) session: Option<Session<Db>>,
     /// When the pool wants it back, and when it has been idle for long enough.
-    release_at: Option<Instant>,
-    idle_at: Instant,
-    pace: Pace,
+    pub(super) release_at: Option<Instant>,
+    pub(super) idle_at: Instant,
+    pub(super) pace: Pace,
     measure_at: Instant,
     /// How often the clock had jumped when dates were last corrected.
     redated: Option<u64>,
-    has_pending: bool,
-    has_due: bool,
-    /// Rounds in a row whose new messages could not reach the broker.
-    outages: u32,
+    pub(super) has_pending: bool,
+    pub(super) has_due: bool,
+    /// Rounds that could not reach the broker, since a message was last sent.
+    pub(super) outages: u32,
 }
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
@@ -232,191 +228,4 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         }
         Ok(())
     }
-
-    /// Take, send, record. Returns how long to pause.
-    async fn round(&mut self) -> sqlx::Result<Duration> {
-        let mut session = match self.session.take() {
-            Some(session) => session,
-            None => self.open().await?,
-        };
-        match limited(
-            STATEMENT_LIMIT,
-            "locking the outbox",
-            self.lock(&mut session),
-        )
-        .await
-        {
-            // Another relay is at work, and may not have seen the latest messages.
-            Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-                limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
-                self.keep(session);
-                return Ok(backoff::conflict(1));
-            }
-            locked => locked?,
-        }
-        // They have a round of their own, so that the next does not take their messages again.
-        let tried = self.relay.sender.take_late_answers();
-        if !tried.is_empty() {
-            let round = Round::of_postponed(tried.iter().map(|(message, _)| message));
-            let postponed = Vec::new();
-            self.end(session, &round, &Sending { tried, postponed })
-                .await?;
-            self.has_due = true;
-            return Ok(Duration::ZERO);
-        }
-
-        let reading = async { session.outbox().take(self.has_due).await };
-        let (round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
-        let taken = messages.len();
-        let sending = self.relay.sender.send(messages).await;
-        let has_advanced = self.end(session, &round, &sending).await?;
-
-        let Sending { tried, postponed } = sending;
-        let has_more = round.is_full || tried.len() + postponed.len() < taken;
-        let mut sent = tried.iter().filter(|(_, answer)| answer.is_ok());
-        let has_sent = sent.clone().next().is_some();
-        self.has_pending = has_more;
-        // What fails again and again gets a round for each poll, however much it is.
-        self.has_due = has_advanced || (has_more && sent.any(|(message, _)| !message.is_new));
-        if has_sent {
-            self.outages = 0;
-        } else if tried
-            .iter()
-            .any(|(message, answer)| message.is_new && outage(answer).is_some())
-        {
-            self.outages = self.outages.saturating_add(1);
-            return Ok(backoff::reconnect(self.outages).min(OUTAGE_PAUSE));
-        }
-        Ok(match has_more && (has_sent || tried.is_empty()) {
-            true => Duration::ZERO,
-            false => linger(tried.len()),
-        })
-    }
-
-    fn keep(&mut self, session: Session<Db>) {
-        self.session = Some(session);
-        self.idle_at = Instant::now() + RELEASE_AFTER;
-    }
-
-    async fn open(&mut self) -> sqlx::Result<Session<Db>> {
-        self.release_at = release_at(&self.cx.pool);
-        let opening = Session::open(&self.cx.pool, Arc::clone(&self.cx.layout));
-        limited(
-            STATEMENT_LIMIT,
-            "taking a connection from the pool",
-            opening,
-        )
-        .await
-    }
-
-    /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
-    const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
-
-    async fn lock(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
-        if Self::LOCKS_WHILE_SENDING {
-            session.begin(&self.begin).await?;
-            session.outbox().lock().await?;
-        }
-        Ok(())
-    }
-
-    /// Ends a round. Returns whether rows have become due by it.
-    async fn end(
-        &mut self,
-        mut session: Session<Db>,
-        round: &Round,
-        sending: &Sending,
-    ) -> sqlx::Result<bool> {
-        let policy = &self.cx.settings.relay;
-        let mut fates = Vec::from_iter(
-            sending
-                .tried
-                .iter()
-                .map(|tried| (tried.0.row, fate(tried, policy))),
-        );
-        self.report(&sending.tried, &fates);
-        let postponed = sending.postponed.iter();
-        fates.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
-        let has_advanced = self.record(&mut session, round, &fates).await?;
-        self.keep(session);
-        for (_, fate) in fates {
-            if let Fate::Retry { after, .. } = fate {
-                self.pace.look_by(Instant::now() + after);
-            }
-        }
-        Ok(has_advanced)
-    }
-
-    async fn record(
-        &mut self,
-        session: &mut Session<Db>,
-        round: &Round,
-        fates: &[(i64, Fate)],
-    ) -> sqlx::Result<bool> {
-        let _turn = self.cx.turn_to_write().await;
-        let recording = async {
-            let mut has_advanced = false;
-            if fates.is_empty() && !round.lines_up() {
-                session.roll_back().await?;
-            } else {
-                if !Self::LOCKS_WHILE_SENDING {
-                    session.begin(&self.cx.begin).await?;
-                }
-                has_advanced = session.outbox().record(round, fates).await?;
-                session.commit().await?;
-            }
-            session.clean_up().await?;
-            Ok(has_advanced)
-        };
-        limited(
-            self.cx.settings.commit_timeout + STATEMENT_LIMIT,
-            "recording what was sent",
-            recording,
-        )
-        .await
-    }
-
-    /// Counts and logs.
-    fn report(&self, tried: &[Tried], fates: &[(i64, Fate)]) {
-        let (mut sent, mut retried) = (0, Vec::new());
-        for ((message, answer), (_, fate)) in tried.iter().zip(fates) {
-            let envelope = message.envelope.as_ref().ok();
-            let message_id = envelope.and_then(|envelope| envelope.id.as_deref());
-            match (answer, fate) {
-                (Ok(()), _) => {
-                    sent += 1;
-                    self.cx
-                        .hook
-                        .reach(Step::AfterPublish, message_id.unwrap_or_default());
-                }
-                (_, Fate::Dead { failure, holds_key }) => tracing::error!(
-                    outbox_id = message.row,
-                    message_id,
-                    failure = failure.as_str(),
-                    holds_its_key = *holds_key && message.key.is_some(),
-                    "a message of the outbox was set aside; retry or discard it"
-                ),
-                (Err(error), _) => retried.push(error),
-            }
-        }
-        if let Some(first) = retried.first() {
-            tracing::warn!(
-                messages = retried.len(),
-                error = FailureText::of_error(*first).as_str(),
-                "messages of the outbox were not published; they are tried again"
-            );
-        }
-        self.relay.watch.count(sent, tried.len() - sent);
-        match tried.iter().find_map(|(_, answer)| outage(answer)) {
-            Some(error) if sent == 0 => self.relay.watch.broker.note_down(error),
-            _ if tried.is_empty() => {}
-            _ => self.relay.watch.broker.note_up(),
-        }
-    }
-}
-
-/// The error, if it says that the broker was not reached.
-fn outage(answer: &Result<(), PublishError>) -> Option<&PublishError> {
-    let error = answer.as_ref().err();
-    error.filter(|error| matches!(error, PublishError::Failed { .. }))
 }

@@ -1,6 +1,6 @@
 //! Writes what became of the messages of a round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::rows::OutboxRows;
@@ -84,6 +84,8 @@ impl Fate {
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
     pub async fn record(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<bool> {
+        let mut keys = self.held_keys(fates).await?;
+        keys.extend(round.lines.iter().cloned());
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (row, fate) in fates {
             alike.entry(fate).or_default().push(*row);
@@ -102,8 +104,18 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             let lined_up = "status = 'waiting', held_key = ordering_key, next_attempt_at = NULL";
             self.update(lined_up, &unsent(round.behind.clone())).await?;
         }
-        let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
-        self.advance(&keys).await
+        self.advance(&Vec::from_iter(keys.iter().map(String::as_str)))
+            .await
+    }
+
+    /// The lines that these rows stand in now. That may be news: an answer can be late, and another relay quicker.
+    async fn held_keys(&mut self, fates: &[(i64, Fate)]) -> sqlx::Result<BTreeSet<String>> {
+        let rows = has_id(fates.iter().map(|(row, _)| *row));
+        let select = format!("SELECT held_key FROM {} WHERE {rows}", self.table);
+        let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
+        rows.iter()
+            .filter_map(|row| row.optional_text(0).transpose())
+            .collect()
     }
 }
 

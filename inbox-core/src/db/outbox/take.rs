@@ -72,22 +72,15 @@ pub struct Round {
     messages: Vec<Unsent>,
     /// Whether more may be ready than it has taken.
     pub is_full: bool,
+    /// Whether that may be new messages.
+    pub has_more_new: bool,
     /// Rows that have to wait behind another.
     pub(super) behind: Vec<i64>,
-    /// The keys whose lines it changes.
+    /// The keys whose lines it has read, or adds to.
     pub(super) lines: BTreeSet<String>,
 }
 
 impl Round {
-    /// One that takes nothing, and records what became of messages that an earlier one has postponed.
-    pub fn of_postponed<'m>(messages: impl Iterator<Item = &'m Unsent>) -> Self {
-        let lines = messages.filter_map(|message| message.key.clone()).collect();
-        Self {
-            lines,
-            ..Self::default()
-        }
-    }
-
     /// Whether it has something to record even if it sends nothing.
     #[must_use]
     pub const fn lines_up(&self) -> bool {
@@ -116,7 +109,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             self.table
         );
         let pending = OutboxState::Pending.oldest_first("");
-        for message in self.read(&is_free, &pending, round).await? {
+        let messages = self.read(&is_free, &pending, round).await?;
+        round.has_more_new = messages.len() == ROWS;
+        for message in messages {
             if message.may_go {
                 round.messages.push(Unsent {
                     is_new: true,

@@ -1,6 +1,7 @@
 //! Publishing to RabbitMQ, with publisher confirms.
 
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -55,6 +56,7 @@ struct ChannelPool {
     connection: Connection,
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
+    opened: AtomicUsize,
 }
 
 impl RabbitMq {
@@ -81,7 +83,7 @@ impl RabbitMqPublisher {
     async fn pool(&self) -> Result<Arc<ChannelPool>, SourceError> {
         let mut slot = self.pool.lock().await;
         if let Some(pool) = &*slot
-            && pool.connection.status().connected()
+            && pool.is_usable()
         {
             return Ok(Arc::clone(pool));
         }
@@ -90,6 +92,7 @@ impl RabbitMqPublisher {
             connection: self.broker.connect().await?,
             permits: Semaphore::new(CHANNELS),
             idle: Mutex::default(),
+            opened: AtomicUsize::new(0),
         });
         *slot = Some(Arc::clone(&pool));
         Ok(pool)
@@ -159,6 +162,13 @@ impl RabbitMqPublisher {
 }
 
 impl ChannelPool {
+    /// The server closes a channel for each message to a missing exchange, and the client does not always free its number.
+    fn is_usable(&self) -> bool {
+        let numbers = usize::from(self.connection.configuration().channel_max());
+        self.connection.status().connected()
+            && self.opened.load(Relaxed) <= CHANNELS.max(numbers / 2)
+    }
+
     async fn channel(&self) -> Result<Channel, lapin::Error> {
         loop {
             let Some(channel) = lock(&self.idle).pop() else {
@@ -168,6 +178,7 @@ impl ChannelPool {
                 return Ok(channel);
             }
         }
+        self.opened.fetch_add(1, Relaxed);
         let channel = self.connection.create_channel().await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())

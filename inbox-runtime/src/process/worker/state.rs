@@ -135,8 +135,7 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         }
         self.unacked.note_session_lost();
         let what = "taking a connection from the pool";
-        let opening = Box::pin(Session::open(&self.cx.pool, Arc::clone(&self.cx.layout)));
-        let opened = limited(STATEMENT_LIMIT, what, opening).await;
+        let opened = Box::pin(self.cx.open_session()).await;
         self.release_at = release_at(&self.cx.pool);
         let database = self.cx.monitor.database();
         match &opened {

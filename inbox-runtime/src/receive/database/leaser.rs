@@ -155,13 +155,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             Some(session) => session,
             None => {
                 self.release_at = release_at(&self.cx.pool);
-                let opening = Session::open(&self.cx.pool, Arc::clone(&self.cx.layout));
-                limited(
-                    STATEMENT_LIMIT,
-                    "taking a connection from the pool",
-                    opening,
-                )
-                .await?
+                self.cx.open_session().await?
             }
         };
         // First, so that after a standstill this process does not reap its own leases.

@@ -19,6 +19,8 @@ pub(crate) enum Fault {
     Panic,
     /// It arrives, and is confirmed when the post has recovered.
     Hanging,
+    /// It arrives, and is confirmed a little later.
+    Slow,
 }
 
 impl Fault {
@@ -34,7 +36,7 @@ impl Fault {
                 reason,
             },
             Self::Unroutable => PublishError::Unroutable { destination },
-            Self::Down | Self::Unconfirmed | Self::Hanging => PublishError::Failed {
+            Self::Down | Self::Unconfirmed | Self::Hanging | Self::Slow => PublishError::Failed {
                 destination,
                 source: reason.into(),
             },
@@ -152,7 +154,10 @@ impl Publisher for Post {
             let fault = first_rule
                 .or(notes.rule.as_ref())
                 .and_then(|rule| rule(&name));
-            if matches!(fault, None | Some(Fault::Unconfirmed | Fault::Hanging)) {
+            if matches!(
+                fault,
+                None | Some(Fault::Unconfirmed | Fault::Hanging | Fault::Slow)
+            ) {
                 notes
                     .arrived
                     .push((destination.to_owned(), envelope.clone()));
@@ -160,6 +165,10 @@ impl Publisher for Post {
             notes.tried.push(name);
             (fault, notes.hold.clone())
         };
+        if fault == Some(Fault::Slow) {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            return Ok(());
+        }
         if fault == Some(Fault::Hanging) {
             let has_recovered = || self.0.lock().unwrap().rule.is_none();
             eventually("the post recovers", || async { has_recovered() }).await;

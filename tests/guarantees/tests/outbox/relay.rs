@@ -247,6 +247,41 @@ async fn writers_on_sqlite_do_not_wait_for_the_broker_and_a_shutdown_sends_what_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_goes_on_when_a_second_relay_on_sqlite_has_lined_up_what_the_first_has_sent() {
+    let scene = Scene::<Sqlite>::new().await;
+    let hold = scene.post.hold();
+    scene.publish(&["a-1"]).await;
+    let running = start(scene.relay()).await;
+    scene.post.until_tried("a-1", 1).await;
+    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    write(&mut tx, "a-2").await;
+    sqlx::query("UPDATE inbox_outbox SET status = 'waiting', held_key = 'a'")
+        .execute(&mut *tx)
+        .await
+        .unwrap();
+    tx.commit().await.unwrap();
+    drop(hold);
+    scene.post.expect(&["a-1", "a-2"]).await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_key_that_fills_a_round_makes_way() {
+    let scene = Scene::<Sqlite>::new().await;
+    scene
+        .post
+        .fail(|name| name.starts_with('k').then_some(Fault::Slow));
+    scene
+        .publish(&[names(1, 1900), vec!["x".to_owned()]].concat())
+        .await;
+    let running = start(scene.relay()).await;
+    scene.post.until_tried("x", 1).await;
+    assert_eq!(scene.post.tries("k0-500"), 0);
+    scene.post.recover();
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_relay_alone_leaves_the_messages_of_handlers_alone() {
     let scene = Scene::<Sqlite>::new().await;
     let replayed = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \

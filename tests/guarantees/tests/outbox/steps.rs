@@ -11,7 +11,7 @@ use inbox_runtime::{
     Attempt, HandlerError, HandlerFn, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, State,
     Steps, Tx, inbox_handler,
 };
-use sqlx::{Postgres, Sqlite};
+use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;
 
 use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch};
@@ -231,6 +231,34 @@ async fn an_answer_is_stored_although_the_connection_was_lost_during_the_call() 
     all_acked(&scene.broker).await;
     running.stop().await;
     assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
+}
+
+#[inbox_handler(consumer = "billing", max_attempts = 1)]
+async fn download(
+    _: OrderPlaced,
+    steps: Steps<MySql>,
+    State(bytes): State<usize>,
+) -> Result<(), HandlerError> {
+    steps
+        .run("download", |_| async { Ok::<_, String>("x".repeat(bytes)) })
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
+    let (scene, card) = with_card::<MySql>().await;
+    let packet = MySql::number(
+        &scene.sandbox.pool,
+        "SELECT CAST(@@max_allowed_packet AS SIGNED)",
+    )
+    .await;
+    let running =
+        start(inbox(&scene, &card, download::handler()).state(usize::try_from(packet).unwrap()))
+            .await;
+    all_acked(&scene.broker).await;
+    running.stop().await;
+    assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database takes"));
 }
 
 /// The id says what it does with its steps. It has one attempt.

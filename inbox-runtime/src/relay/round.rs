@@ -1,0 +1,148 @@
+//! One round: lock, take, send, record.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, Session};
+
+use super::fate::{fate, outage, report};
+use super::pace::linger;
+use super::send::{Sending, Tried};
+use super::task::Task;
+use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::wait::backoff;
+
+/// The longest pause after a round that has found no broker. It may be only one destination that is down.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
+impl<Db: InboxDatabase> Task<'_, Db> {
+    /// Returns how long to pause.
+    pub(super) async fn round(&mut self) -> sqlx::Result<Duration> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => {
+                self.release_at = release_at(&self.cx.pool);
+                self.cx.open_session().await?
+            }
+        };
+        let locking = Self::lock(&mut session, &self.begin);
+        match limited(STATEMENT_LIMIT, "locking the outbox", locking).await {
+            // Another relay is at work, and may not have seen the latest messages.
+            Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+                limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+                self.keep(session);
+                return Ok(backoff::conflict(1));
+            }
+            locked => locked?,
+        }
+        // They have a round of their own, so that the next does not take their messages again.
+        let tried = self.relay.sender.take_late_answers();
+        if !tried.is_empty() {
+            let (round, postponed) = (Round::default(), Vec::new());
+            self.end(session, &round, &Sending { tried, postponed })
+                .await?;
+            self.has_due = true;
+            return Ok(Duration::ZERO);
+        }
+
+        let reading = async { session.outbox().take(self.has_due).await };
+        let (round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
+        let taken = messages.len();
+        let sending = self.relay.sender.send(messages).await;
+        let has_advanced = self.end(session, &round, &sending).await?;
+
+        let has_more = round.is_full || sending.tried.len() + sending.postponed.len() < taken;
+        self.has_pending = has_more;
+        self.has_due = has_advanced || (self.has_due && has_more);
+        Ok(self.pause_after(&round, &sending))
+    }
+
+    fn pause_after(&mut self, round: &Round, Sending { tried, postponed }: &Sending) -> Duration {
+        let has_sent = tried.iter().any(|(_, answer)| answer.is_ok());
+        let mut unreached = tried.iter().filter(|(_, answer)| outage(answer).is_some());
+        // A few retries are no load. And new messages pass only once, with others behind them that may have a way.
+        let is_out = match round.is_full {
+            true => !round.has_more_new && (unreached.next().is_some() || !postponed.is_empty()),
+            false => unreached.any(|(message, _)| message.is_new),
+        };
+        if has_sent {
+            self.outages = 0;
+        } else if is_out {
+            self.outages = self.outages.saturating_add(1);
+            return backoff::reconnect(self.outages).min(OUTAGE_PAUSE);
+        }
+        match self.has_pending && (has_sent || tried.is_empty()) {
+            true => Duration::ZERO,
+            false => linger(tried.len()),
+        }
+    }
+
+    fn keep(&mut self, session: Session<Db>) {
+        self.session = Some(session);
+        self.idle_at = Instant::now() + RELEASE_AFTER;
+    }
+
+    /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
+    const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
+
+    async fn lock(session: &mut Session<Db>, begin: &Arc<str>) -> sqlx::Result<()> {
+        if Self::LOCKS_WHILE_SENDING {
+            session.begin(begin).await?;
+            session.outbox().lock().await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a round. Returns whether rows have become due by it.
+    async fn end(
+        &mut self,
+        mut session: Session<Db>,
+        round: &Round,
+        sending: &Sending,
+    ) -> sqlx::Result<bool> {
+        let policy = &self.cx.settings.relay;
+        let judge = |tried: &Tried| (tried.0.row, fate(tried, policy));
+        let mut fates = Vec::from_iter(sending.tried.iter().map(judge));
+        report(self.cx, &self.relay.watch, &sending.tried, &fates);
+        let postponed = sending.postponed.iter();
+        fates.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
+        let has_advanced = self.record(&mut session, round, &fates).await?;
+        self.keep(session);
+        let now = Instant::now();
+        for (_, fate) in fates {
+            if let Fate::Retry { after, .. } | Fate::Postponed { after } = fate {
+                self.pace.note_due(now + after);
+            }
+        }
+        Ok(has_advanced)
+    }
+
+    async fn record(
+        &mut self,
+        session: &mut Session<Db>,
+        round: &Round,
+        fates: &[(i64, Fate)],
+    ) -> sqlx::Result<bool> {
+        let _turn = self.cx.turn_to_write().await;
+        let recording = async {
+            let mut has_advanced = false;
+            if fates.is_empty() && !round.lines_up() {
+                session.roll_back().await?;
+            } else {
+                if !Self::LOCKS_WHILE_SENDING {
+                    session.begin(&self.cx.begin).await?;
+                }
+                has_advanced = session.outbox().record(round, fates).await?;
+                session.commit().await?;
+            }
+            session.clean_up().await?;
+            Ok(has_advanced)
+        };
+        limited(
+            self.cx.settings.commit_timeout + STATEMENT_LIMIT,
+            "recording what was sent",
+            recording,
+        )
+        .await
+    }
+}
