@@ -995,8 +995,7 @@ async fn each_confirm_goes_to_its_own_message() {
 
 #[tokio::test]
 async fn a_publisher_outlives_more_missing_exchanges_than_a_connection_has_channels() {
-    let url = std::env::var("AMQP_URL").unwrap();
-    let publisher = RabbitMq::new(format!("{url}?channel_max=200")).publisher();
+    let publisher = RabbitMq::new(url() + "?channel_max=200").publisher();
     let (nowhere, envelopes) = (unique("no-exchange") + "/x", vec![Envelope::new("{}"); 600]);
     for answer in publisher.publish_all(&nowhere, &envelopes).await {
         assert!(
