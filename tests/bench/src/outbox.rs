@@ -6,7 +6,7 @@ pub(crate) mod idle;
 
 pub(crate) const ABOUT: &str = "\
 To a quorum queue of RabbitMQ; every variant has the same publisher, and afterwards the queue must hold each message once. \
-The delay is in front of the database alone, so a bare publisher has none. The server's time is that of the database.
+The delay is in front of the database and of the broker. The server's time is that of the database.
 
 Handlers: each books an order and publishes one message, keyed by its account, until the last confirm. By hand: the loop \
 with one more insert, and a task that takes 100 rows with SKIP LOCKED, publishes and marks them, and sleeps 50 ms when it \

@@ -9,6 +9,7 @@ use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
+use lapin::uri::AMQPUri;
 use lapin::{Channel, Connection, ConnectionProperties};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
@@ -16,12 +17,16 @@ use tokio::task::JoinSet;
 
 use super::{Broker, PREFETCH, WORKERS, address, process, publish, unique, until};
 use crate::Result;
+use crate::database::Path;
+use crate::network::DelayProxy;
 use crate::preloaded::Acks;
 use crate::workload::Work;
 
 /// The server, and a queue on it.
 pub(crate) struct RabbitMq {
     url: String,
+    delayed_url: String,
+    _proxy: DelayProxy,
     queue: String,
     channel: Channel,
     _connection: Connection,
@@ -29,8 +34,12 @@ pub(crate) struct RabbitMq {
 
 impl RabbitMq {
     /// A publisher that is connected and has its channels open, and a new empty queue for it.
-    pub(crate) async fn publisher(&mut self) -> Result<(RabbitMqPublisher, String)> {
-        let publisher = Server::new(&self.url).publisher();
+    pub(crate) async fn publisher(&mut self, path: Path) -> Result<(RabbitMqPublisher, String)> {
+        let url = match path {
+            Path::Direct => &self.url,
+            Path::Delayed => &self.delayed_url,
+        };
+        let publisher = Server::new(url).publisher();
         self.fill(&*Work::of(0)?).await?;
         let warm_up = Work::of(200)?;
         publish(
@@ -69,7 +78,12 @@ impl Broker for RabbitMq {
     async fn connect() -> Result<Self> {
         let url = address("AMQP_URL")?;
         let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
+        let server = url.parse::<AMQPUri>()?.authority;
+        let proxy = DelayProxy::to(&server.host, server.port).await?;
+        let [direct, delayed] = [server.port, proxy.port()].map(|port| format!(":{port}"));
         Ok(Self {
+            delayed_url: url.replace(&direct, &delayed),
+            _proxy: proxy,
             channel: connection.create_channel().await?,
             queue: unique(),
             url,

@@ -45,7 +45,7 @@ async fn run(
     variant: Variant,
     messages: usize,
 ) -> Result<Taken> {
-    let ((publisher, queue), work) = (broker.publisher().await?, Work::of(messages)?);
+    let ((publisher, queue), work) = (broker.publisher(path).await?, Work::of(messages)?);
     let taken = if variant == Variant::Bare {
         let stopwatch = Stopwatch::start(None)?;
         for confirm in publisher.publish_all(&queue, work.messages()).await {

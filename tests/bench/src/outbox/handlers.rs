@@ -151,7 +151,7 @@ pub(crate) async fn table(database: &mut Database, options: &Options, path: Path
     ];
     Table::of(title, options.rounds, &variants, async |is_framework| {
         database.empty().await?;
-        let (publisher, queue) = broker.publisher().await?;
+        let (publisher, queue) = broker.publisher(path).await?;
         let setting = place.setting(database, &Work::of(messages)?, 2).await?;
         let taken = match is_framework {
             true => in_time(with_framework(&setting, publisher, queue)).await?,

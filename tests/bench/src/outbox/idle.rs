@@ -52,7 +52,7 @@ async fn round(
     messages: usize,
 ) -> Result<[Latencies; 3]> {
     database.empty().await?;
-    let ((publisher, queue), work) = (broker.publisher().await?, Work::of(messages + WARM_UP)?);
+    let ((publisher, queue), work) = (broker.publisher(path).await?, Work::of(messages + WARM_UP)?);
     let (pool, (mut line, end)) = (database.pool(path, 8).await?, Line::new());
     let (reached, mut moments) = unbounded_channel();
     let inbox = Inbox::builder(pool.clone())
