@@ -42,7 +42,7 @@ pub use db::{
     InboxDatabase, Inspection, Isolation, Kept, Known, Lease, LeaseTerms, LeasedMessage, Look,
     MigrationError, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Poll, PurgeBatch,
     PurgePosition, Purged, Received, ReplayRecord, ReplayRequest, Requisites, Retention, Round,
-    RowKey, Scan, Selection, Severity, StepAnswer, StepLease, StepRows, StepState,
+    RoundBegin, RowKey, Scan, Selection, Severity, StepAnswer, StepLease, StepRows, StepState,
     StoppedAggregate, StoredContent, StoredRows, TransactionOptions, Turn, Unsent, WaitingMessage,
 };
 pub use dead_letter::{

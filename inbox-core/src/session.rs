@@ -12,8 +12,8 @@ use crate::db::driver::check_depth;
 use crate::db::outbox::write::OutboxName;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, StepRows, StoredRows,
-    TransactionOptions, answer, attempts, commit,
+    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, RoundBegin, StepRows,
+    StoredRows, TransactionOptions, answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
@@ -438,6 +438,15 @@ impl<Db: InboxDatabase> Session<Db> {
     /// The outbox, in the open transaction.
     pub fn outbox(&mut self) -> OutboxRows<'_, Db> {
         OutboxRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
+    pub async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
+        self.begin(&begin.text).await?;
+        if !begin.locks {
+            self.outbox().lock().await?;
+        }
+        Ok(())
     }
 
     /// The steps of a message, in the open transaction.

@@ -39,6 +39,12 @@ pub trait Dialect: Driver {
         false
     }
 
+    /// A text as a literal, if statements that carry their values can follow BEGIN in its round trip.
+    #[must_use]
+    fn literal_behind_begin(_text: &str) -> Option<String> {
+        None
+    }
+
     /// The current time plus so many microseconds.
     fn now_plus(microseconds: &str) -> String;
 

@@ -3,14 +3,19 @@
 use super::dialect::Dialect;
 use super::driver::Query;
 
-/// Waits for a lock that ends with the transaction. An upsert locks its row even if it changes nothing.
+/// Waits for a lock that ends with the transaction.
 pub(super) async fn lock<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
     name: &str,
 ) -> sqlx::Result<()> {
+    let upsert = Query::<Db>::new(locking::<Db>(statements, "$1"));
+    upsert.id(name).execute(conn).await.map(drop)
+}
+
+/// The statement for a name that is given as SQL. An upsert locks its row even if it changes nothing.
+pub(super) fn locking<Db: Dialect>(statements: &Db::Statements, name: &str) -> String {
     let locks = &Db::table_names(statements).locks;
     let or_lock = Db::on_conflict(locks, "name", &[("name", "excluded.name")], "FALSE");
-    let upsert = Query::<Db>::new(format!("INSERT INTO {locks} (name) VALUES ($1) {or_lock}"));
-    upsert.id(name).execute(conn).await.map(drop)
+    format!("INSERT INTO {locks} (name) VALUES ({name}) {or_lock}")
 }

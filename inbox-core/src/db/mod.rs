@@ -63,7 +63,9 @@ pub use errors::ErrorClass;
 pub use inspect::{Finding, Inspection, Requisites, Severity};
 pub use isolation::Isolation;
 pub use migrate::MigrationError;
-pub use outbox::{Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, Unsent};
+pub use outbox::{
+    Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, RoundBegin, Unsent,
+};
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
 pub use steps::{StepAnswer, StepLease, StepRows, StepState};

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 /// Timers count in milliseconds, so this is until their next tick.
 const SHORTEST_WAIT: Duration = Duration::from_micros(250);
 
+const QUIET: Duration = Duration::from_millis(10);
+
 const LINGER_FOR_EACH: Duration = Duration::from_millis(2);
 
 /// What a busy relay adds to the way of a message, at most.
@@ -45,9 +47,13 @@ impl Pace {
     }
 
     /// Nobody tells us when that transaction commits. So the looks come soon, and then ever less often.
-    pub(super) fn note_write(&mut self, now: Instant) {
-        self.written_at = Some(now);
+    ///
+    /// Returns whether to begin a round at once: most transactions publish last, and have committed by the time it reads.
+    /// Only after a quiet time, or one long transaction would cause a round for each of its messages.
+    pub(super) fn note_write(&mut self, now: Instant) -> bool {
         self.look_by(now + SHORTEST_WAIT);
+        let before = self.written_at.replace(now);
+        before.is_none_or(|before| now - before >= QUIET)
     }
 
     pub(super) fn note_look(&mut self, now: Instant) {
@@ -80,6 +86,14 @@ mod tests {
             (now - start).as_secs()
         });
         assert_eq!(Vec::from_iter(looks), [0, 1, 5, 65]);
+    }
+
+    #[test]
+    fn only_a_write_after_a_quiet_time_begins_a_round() {
+        let start = Instant::now();
+        let mut pace = Pace::new(Duration::from_secs(1), start);
+        let rounds = [0, 1, 9, 18, 40].map(|at| pace.note_write(start + Duration::from_millis(at)));
+        assert_eq!(rounds, [true, false, false, false, true]);
     }
 
     #[test]

@@ -1,9 +1,8 @@
 //! One round: lock, take, send, record.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, Session};
+use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, RoundBegin, Session};
 
 use super::fate::{fate, outage, report};
 use super::pace::linger;
@@ -85,10 +84,9 @@ impl<Db: InboxDatabase> Task<'_, Db> {
     /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
     const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
 
-    async fn lock(session: &mut Session<Db>, begin: &Arc<str>) -> sqlx::Result<()> {
+    async fn lock(session: &mut Session<Db>, begin: &RoundBegin) -> sqlx::Result<()> {
         if Self::LOCKS_WHILE_SENDING {
-            session.begin(begin).await?;
-            session.outbox().lock().await?;
+            session.begin_round(begin).await?;
         }
         Ok(())
     }

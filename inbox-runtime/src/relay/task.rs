@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::{
-    ErrorClass, FailureText, InboxDatabase, Isolation, OutboxRows, Publisher, Session, Tables,
-    TransactionOptions, application_writes,
+    ErrorClass, FailureText, InboxDatabase, Isolation, OutboxRows, Publisher, RoundBegin, Session,
+    Tables, TransactionOptions, application_writes,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -65,7 +65,7 @@ impl Relay {
 pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cx: &'cx Context<Db>,
     pub(super) relay: Relay,
-    pub(super) begin: Arc<str>,
+    pub(super) begin: RoundBegin,
     /// Kept between rounds that follow each other closely.
     pub(super) session: Option<Session<Db>>,
     /// When the pool wants it back, and when it has been idle for long enough.
@@ -89,13 +89,11 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             // A relay that is frozen keeps the lock for so long.
             idle_limit: STATEMENT_LIMIT,
         });
-        // The statistics of a queue are always stale.
-        let begin = [&[&*begin], Db::BY_INDEX].concat().join("; ");
         Self {
             pace: Pace::new(cx.settings.poll_interval, Instant::now()),
             cx,
             relay,
-            begin: begin.into(),
+            begin: RoundBegin::new::<Db>(cx.layout.statements(), &begin),
             session: None,
             release_at: None,
             idle_at: Instant::now(),
@@ -148,7 +146,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 () = self.cx.backlog.published.notified() => self.has_pending = true,
                 () = self.relay.sender.until_answered() => self.has_due = true,
                 () = tokio::time::sleep_until(self.pace.look_at().into()) => return,
-                Ok(()) = self.relay.writes.changed() => self.pace.note_write(Instant::now()),
+                Ok(()) = self.relay.writes.changed() => self.has_pending = self.pace.note_write(Instant::now()),
                 () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
             }
         }

@@ -25,5 +25,5 @@ pub(crate) mod write;
 pub use look::{Look, OutboxSize};
 pub use operator::OutboxEntry;
 pub use record::Fate;
-pub use rows::{OutboxRows, OutboxState};
+pub use rows::{OutboxRows, OutboxState, RoundBegin};
 pub use take::{Round, Unsent};

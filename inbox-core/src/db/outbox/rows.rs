@@ -1,10 +1,11 @@
 //! The outbox on one connection, and what its statements share.
 
 use std::fmt;
+use std::sync::Arc;
 
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
-use crate::db::lock::lock;
+use crate::db::lock::{lock, locking};
 
 /// How many lines one statement reads. SQLite joins no more than 500 SELECTs.
 const LINES_AT_ONCE: usize = 64;
@@ -40,6 +41,35 @@ impl OutboxState {
     }
 }
 
+/// The text that begins a relay's round. It takes the lock too where it can, because a new message waits for each round trip.
+#[derive(Debug)]
+pub struct RoundBegin {
+    pub(crate) text: Arc<str>,
+    pub(crate) locks: bool,
+}
+
+impl RoundBegin {
+    /// From the text that begins any transaction.
+    #[must_use]
+    pub fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
+        let name = Db::literal_behind_begin(&lock_name::<Db>(statements));
+        let lock = name.map(|name| locking::<Db>(statements, &name));
+        // The statistics of a queue are always stale.
+        let text = [&[begin], Db::BY_INDEX, lock.as_deref().as_slice()].concat();
+        Self {
+            text: text.join("; ").into(),
+            locks: lock.is_some(),
+        }
+    }
+}
+
+fn lock_name<Db: Dialect>(statements: &Db::Statements) -> String {
+    format!(
+        "relay of {}",
+        Db::table_names(statements).outbox_unqualified
+    )
+}
+
 /// The outbox. Methods run in the open transaction unless they say otherwise.
 ///
 /// # Errors
@@ -64,8 +94,8 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
 
     /// Takes the lock under which lines change. A relay holds it while it sends, so that no other sends the same.
     pub async fn lock(&mut self) -> sqlx::Result<()> {
-        let table = &Db::table_names(self.statements).outbox_unqualified;
-        lock::<Db>(self.conn, self.statements, &format!("relay of {table}")).await
+        let name = lock_name::<Db>(self.statements);
+        lock::<Db>(self.conn, self.statements, &name).await
     }
 
     /// Reads the first rows of the lines of these keys, in the order of their ids, which must be the first column.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Postgres;
 
+use super::literals;
 use crate::db::dialect::{Dialect, TableNames};
 
 /// The tables, and a session as the pool hands it out.
@@ -49,6 +50,10 @@ impl Dialect for Postgres {
 
     fn is_behind_pooler(statements: &Statements) -> bool {
         statements.behind_pooler
+    }
+
+    fn literal_behind_begin(text: &str) -> Option<String> {
+        Some(literals::text(text).to_string())
     }
 
     fn now_plus(microseconds: &str) -> String {
