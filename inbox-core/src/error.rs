@@ -2,32 +2,38 @@
 
 use std::error::Error;
 use std::fmt;
+use std::ops::Deref;
 use std::time::Duration;
 
-/// Any error of a handler, boxed.
+/// Any error, boxed.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 
-/// The error that a handler returns when it has something to say about the retry.
-///
-/// Every other error type works too: a handler may return `Result<(), E>` for any `E` that converts into
-/// [`BoxError`], and is then retried by the usual policy. A `HandlerError` that went through a wrapper such as
-/// `anyhow::Error` is found only if the wrapper keeps it in its `source()` chain.
+/// The error of a handler: `?` makes one from any other, and it can say what shall become of the message.
 ///
 /// ```
 /// use std::time::Duration;
 /// use inbox_core::HandlerError;
 ///
-/// fn check(stock: i64) -> Result<(), HandlerError> {
-///     match stock {
+/// fn check(stock: &str) -> Result<(), HandlerError> {
+///     match stock.parse::<i64>()? { // tried again by the usual policy
 ///         0 => Err(HandlerError::retry_after(Duration::from_secs(60), "out of stock")),
-///         n if n < 0 => Err(HandlerError::reject("negative stock")),
+///         ..0 => Err(HandlerError::reject("negative stock")),
 ///         _ => Ok(()),
 ///     }
 /// }
-/// # assert!(check(1).is_ok() && check(0).is_err() && check(-1).is_err());
+/// # assert!(check("1").is_ok() && ["0", "-1", "x"].iter().all(|stock| check(stock).is_err()));
 /// ```
+///
+/// It is made from whatever converts into [`BoxError`]: every `Error + Send + Sync`, `anyhow::Error`, a text. The price
+/// is that, like `anyhow::Error`, it does not implement [`Error`] itself. It dereferences to one, so it can be the
+/// `#[source]` of your own error type, and [`into_error`](Self::into_error) gives one to anyhow.
+///
+/// A handler may return such other errors too. A delay or rejection counts if it is in their `source()` chain.
+pub struct HandlerError(Marked);
+
+/// An error with what its handler asked for.
 #[derive(Debug)]
-pub struct HandlerError {
+struct Marked {
     source: BoxError,
     kind: Kind,
 }
@@ -40,12 +46,9 @@ enum Kind {
 }
 
 impl HandlerError {
-    /// The handler failed; the message is tried again by the usual policy.
-    pub fn new(source: impl Into<BoxError>) -> Self {
-        Self {
-            source: source.into(),
-            kind: Kind::Failed,
-        }
+    /// The handler failed; the message is tried again by the usual policy. `?` does the same.
+    pub fn new(source: impl Into<Self>) -> Self {
+        source.into()
     }
 
     /// The upper limit of a delay: ten years.
@@ -53,25 +56,19 @@ impl HandlerError {
 
     /// The handler failed and asks for the next try no earlier than after `delay`, or after
     /// [`LONGEST_DELAY`](Self::LONGEST_DELAY) where it asks for more.
-    pub fn retry_after(delay: Duration, source: impl Into<BoxError>) -> Self {
-        Self {
-            source: source.into(),
-            kind: Kind::RetryAfter(delay),
-        }
+    pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
+        source.into().marked(Kind::RetryAfter(delay))
     }
 
     /// The message can never be handled: it becomes a dead letter at once, whatever `max_attempts` says.
-    pub fn reject(source: impl Into<BoxError>) -> Self {
-        Self {
-            source: source.into(),
-            kind: Kind::Rejected,
-        }
+    pub fn reject(source: impl Into<Self>) -> Self {
+        source.into().marked(Kind::Rejected)
     }
 
     /// The delay that the handler asked for.
     #[must_use]
     pub const fn delay(&self) -> Option<Duration> {
-        match self.kind {
+        match self.0.kind {
             Kind::RetryAfter(delay) => Some(delay),
             Kind::Failed | Kind::Rejected => None,
         }
@@ -80,64 +77,72 @@ impl HandlerError {
     /// Whether the handler rejected the message.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
-        self.kind == Kind::Rejected
+        self.0.kind == Kind::Rejected
     }
 
     /// The error inside.
     #[must_use]
     pub fn inner(&self) -> &(dyn Error + Send + Sync + 'static) {
-        &*self.source
+        &*self.0.source
     }
 
-    /// Wraps what a handler returned, keeping the delay or rejection of a `HandlerError` found in its chain.
-    fn from_returned(error: BoxError) -> Self {
-        let error = match error.downcast::<Self>() {
-            Ok(own) => return *own,
-            Err(other) => other,
-        };
-        let kind = chain(&*error)
-            .find_map(|e| e.downcast_ref::<Self>())
-            .map_or(Kind::Failed, |own| own.kind);
-        Self {
-            source: error,
-            kind,
-        }
+    /// An ordinary error that keeps the delay or rejection, for a function that returns `anyhow::Error` or [`BoxError`].
+    #[must_use]
+    pub fn into_error(self) -> impl Error + Send + Sync + 'static {
+        self.0
+    }
+
+    const fn marked(mut self, kind: Kind) -> Self {
+        self.0.kind = kind;
+        self
+    }
+}
+
+impl<E: Into<BoxError>> From<E> for HandlerError {
+    fn from(error: E) -> Self {
+        let source = error.into();
+        let marked = chain(&*source).find_map(|error| error.downcast_ref::<Marked>());
+        let kind = marked.map_or(Kind::Failed, |marked| marked.kind);
+        Self(Marked { source, kind })
+    }
+}
+
+/// For `main` and for tests.
+impl From<HandlerError> for Box<dyn Error> {
+    fn from(error: HandlerError) -> Self {
+        Box::new(error.0)
+    }
+}
+
+impl Deref for HandlerError {
+    type Target = dyn Error + Send + Sync + 'static;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
     }
 }
 
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl fmt::Debug for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0, f)
+    }
+}
+
+impl fmt::Display for Marked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.source, f)
     }
 }
 
-impl Error for HandlerError {
+impl Error for Marked {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(&*self.source)
-    }
-}
-
-impl From<sqlx::Error> for HandlerError {
-    fn from(error: sqlx::Error) -> Self {
-        Self::new(error)
-    }
-}
-
-impl From<BoxError> for HandlerError {
-    fn from(error: BoxError) -> Self {
-        Self::from_returned(error)
-    }
-}
-
-impl From<String> for HandlerError {
-    fn from(error: String) -> Self {
-        Self::new(error)
-    }
-}
-
-impl From<&str> for HandlerError {
-    fn from(error: &str) -> Self {
-        Self::new(error)
     }
 }
 

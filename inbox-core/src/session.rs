@@ -299,7 +299,7 @@ impl<Db: InboxDatabase> Session<Db> {
     /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
     #[must_use]
     pub fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
-        let errors = || returned.into_iter().flat_map(|error| chain(error));
+        let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
         if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
             return Some(Db::classify(error));
         }

@@ -50,7 +50,7 @@ impl Publisher for Network {
             .strike("the broker's confirm was lost, and a message sent twice");
         confirm.map_err(|lost| PublishError::Failed {
             destination: queue.to_owned(),
-            source: lost.into(),
+            source: lost.into_error().into(),
         })
     }
 }

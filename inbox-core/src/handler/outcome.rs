@@ -76,19 +76,19 @@ pub enum CallError {
     Handler(HandlerError),
 }
 
-/// What a handler may fail with: everything that converts into [`BoxError`].
+/// What a handler may fail with: a [`HandlerError`], and everything that converts into one.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a handler error",
     label = "not a handler error",
     note = "write `-> Result<(), HandlerError>`, or implement `std::error::Error` for `{Self}`, which must be `Send + Sync + 'static`",
     note = "a boxed error is `Box<dyn Error + Send + Sync>`"
 )]
-pub trait IntoHandlerError: Into<BoxError> {}
+pub trait IntoHandlerError: Into<HandlerError> {}
 
 #[diagnostic::do_not_recommend]
-impl<E: Into<BoxError>> IntoHandlerError for E {}
+impl<E: Into<HandlerError>> IntoHandlerError for E {}
 
-/// What an inbox handler may return: `Result<(), E>` or `Result<Answer, E>`, for any error that converts into [`BoxError`].
+/// What an inbox handler may return: `Result<(), E>` or `Result<Answer, E>`, for any error that converts into [`HandlerError`].
 #[diagnostic::on_unimplemented(
     message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
     label = "not a handler result",
@@ -123,8 +123,8 @@ impl<E: IntoHandlerError> HandlerOutcome for Result<Answer, E> {
     }
 }
 
-fn failed(error: impl Into<BoxError>) -> CallError {
-    CallError::Handler(HandlerError::from(error.into()))
+fn failed(error: impl Into<HandlerError>) -> CallError {
+    CallError::Handler(error.into())
 }
 
 #[cfg(test)]
@@ -149,6 +149,16 @@ mod tests {
         };
         assert!(error.is_rejected());
         assert_eq!(error.to_string(), "wrapped");
+    }
+
+    #[test]
+    fn a_delay_survives_a_boxed_error_and_question_marks() {
+        let delay = std::time::Duration::from_secs(7);
+        let boxed = || -> Result<(), BoxError> {
+            Err(HandlerError::retry_after(delay, "later").into_error())?
+        };
+        let handler = || -> Result<(), HandlerError> { Ok(boxed()?) };
+        assert_eq!(handler().unwrap_err().delay(), Some(delay));
     }
 
     #[test]

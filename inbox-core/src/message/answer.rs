@@ -48,7 +48,7 @@ impl Answer {
     ///
     /// When JSON cannot hold the value, such as a map whose keys are lists.
     pub fn json(status: u16, value: &impl Serialize) -> Result<Self, HandlerError> {
-        let body = serde_json::to_vec(value).map_err(HandlerError::new)?;
+        let body = serde_json::to_vec(value)?;
         Ok(Self::new(status)
             .header("content-type", "application/json")
             .body(body))

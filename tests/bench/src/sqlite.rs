@@ -132,7 +132,7 @@ async fn post(
         .iter()
         .map(|order| (order.account, order.amount, order.id().as_str()))
         .collect();
-    let rows = serde_json::to_string(&rows).map_err(HandlerError::new)?;
+    let rows = serde_json::to_string(&rows)?;
     sqlx::query(
         "INSERT INTO ledger (account, amount, msg_id) \
          SELECT value ->> 0, value ->> 1, value ->> 2 FROM json_each($1)",

@@ -149,9 +149,7 @@ async fn charge(
     id: MessageId,
     State(mut gate): State<watch::Receiver<bool>>,
 ) -> std::result::Result<(), HandlerError> {
-    gate.wait_for(|is_open| *is_open)
-        .await
-        .map_err(HandlerError::new)?;
+    gate.wait_for(|is_open| *is_open).await?;
     framework::charge(order, tx, id).await
 }
 

@@ -67,6 +67,16 @@ async fn own(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerErr
     Err(HandlerError::reject("declined"))
 }
 
+#[inbox_handler(consumer = "any")]
+async fn any(order: OrderPlaced, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    sqlx::query("SELECT 1").execute(&mut *tx).await?;
+    Ok::<_, Report>(())?;
+    Ok::<_, BoxError>(())?;
+    Some(()).ok_or("a text")?;
+    order.account.parse::<i64>()?;
+    Ok(())
+}
+
 #[inbox_handler(consumer = "infallible")]
 async fn infallible(
     _order: OrderPlaced,
@@ -105,6 +115,12 @@ async fn errors_arrive_as_the_handlers() {
     );
     assert_eq!(error_of(text::handler()).await.to_string(), "declined");
     assert!(error_of(own::handler()).await.is_rejected());
+    assert!(
+        error_of(any::handler())
+            .await
+            .inner()
+            .is::<std::num::ParseIntError>()
+    );
     deliver(infallible::handler(), ORDER, &StateMap::new())
         .await
         .expect("success");

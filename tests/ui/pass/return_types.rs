@@ -40,7 +40,7 @@ async fn boxed(
 
 #[inbox_handler(consumer = "path")]
 async fn through_a_path(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> self::Fallible<()> {
-    Err(HandlerError::reject("declined"))?
+    Err(HandlerError::reject("declined").into_error())?
 }
 
 #[inbox_handler(consumer = "macro")]

@@ -97,7 +97,7 @@ fn classify<Db: InboxDatabase>(
             };
             Failure {
                 cause: session.cause_of(Some(&error)),
-                ..Failure::new(kind, &error)
+                ..Failure::new(kind, error.inner())
             }
         }
         other => Failure::new(FailureKind::Configuration, &other),
