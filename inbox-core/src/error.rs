@@ -1,4 +1,4 @@
-//! The error that a handler returns.
+//! The error that a handler returns, and how errors print themselves.
 
 use std::error::Error;
 use std::fmt;
@@ -130,7 +130,7 @@ impl fmt::Display for HandlerError {
 
 impl fmt::Debug for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        f.write_str(&with_causes(self.inner()))
     }
 }
 
@@ -156,4 +156,33 @@ pub(crate) fn chain<'a>(
         next = current.source();
         Some(current)
     })
+}
+
+/// An error and its causes as one text.
+#[must_use]
+pub fn with_causes(error: &(dyn Error + 'static)) -> String {
+    let mut text = String::new();
+    for part in chain(error).map(ToString::to_string) {
+        // Wrappers often repeat their cause's text.
+        if !text.contains(&part) {
+            if !text.is_empty() {
+                text.push_str(": ");
+            }
+            text.push_str(&part);
+        }
+    }
+    text
+}
+
+/// Makes `Debug` of an error its text and its causes, for that is what `main` and `unwrap` print.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! debug_in_words {
+    ($error:ty) => {
+        impl ::std::fmt::Debug for $error {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                f.write_str(&$crate::with_causes(self))
+            }
+        }
+    };
 }

@@ -49,6 +49,8 @@ pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
 };
+#[doc(hidden)]
+pub use error::with_causes;
 pub use error::{BoxError, HandlerError};
 #[doc(hidden)]
 pub use handler::StepRequest;

@@ -248,8 +248,10 @@ fn problem_of(name: &str) -> Option<String> {
 }
 
 /// Names that cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct InvalidTableNames(Vec<String>);
+
+crate::debug_in_words!(InvalidTableNames);
 
 impl InvalidTableNames {
     /// One sentence for each name.

@@ -48,7 +48,7 @@ pub trait Publisher: Send + Sync {
 }
 
 /// Why a message counts as not published.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
     /// The broker took it and knows no place to put it.
@@ -83,6 +83,8 @@ pub enum PublishError {
         source: BoxError,
     },
 }
+
+crate::debug_in_words!(PublishError);
 
 #[cfg(test)]
 mod tests {

@@ -158,13 +158,15 @@ pub trait Deliveries: Send {
 }
 
 /// Why a source cannot be opened, or an assignment was lost.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[error("{what}")]
 pub struct SourceError {
     what: String,
     #[source]
     source: Option<BoxError>,
 }
+
+crate::debug_in_words!(SourceError);
 
 impl SourceError {
     /// An error that says what was tried.

@@ -15,7 +15,7 @@ const MIGRATIONS: [&str; 8] = [
 pub(super) type Files = [&'static str; MIGRATIONS.len()];
 
 /// Why the tables could not be created or upgraded.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrationError {
     /// A table or schema name cannot be used.
@@ -41,6 +41,8 @@ pub enum MigrationError {
     #[error("the inbox tables could not be migrated")]
     Database(#[from] sqlx::Error),
 }
+
+crate::debug_in_words!(MigrationError);
 
 /// A migrator with a ledger of its own, apart from the application's `_sqlx_migrations`.
 pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {

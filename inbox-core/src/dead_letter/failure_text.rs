@@ -31,17 +31,7 @@ impl FailureText {
     /// An error with everything in its `source()` chain.
     #[must_use]
     pub fn of_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        let mut text = String::new();
-        for part in crate::error::chain(error).map(ToString::to_string) {
-            // Wrappers often repeat their cause's text.
-            if !text.contains(&part) {
-                if !text.is_empty() {
-                    text.push_str(": ");
-                }
-                text.push_str(&part);
-            }
-        }
-        Self::new(text)
+        Self::new(crate::error::with_causes(error))
     }
 
     /// The text.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_core::{
     Finding, InboxDatabase, Inspection, Layout, Learned, Needs, Requisites, Severity, Source,
+    with_causes,
 };
 
 use super::assemble::assemble;
@@ -161,10 +162,12 @@ async fn ask_broker(source: &dyn Source, demands: &Demands) -> Learned {
 }
 
 /// Everything that is wrong with the configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct BuildError {
     problems: Vec<String>,
 }
+
+inbox_core::debug_in_words!(BuildError);
 
 impl BuildError {
     /// One sentence for each problem, naming the value and the remedy.
@@ -189,6 +192,17 @@ impl fmt::Display for BuildError {
 
 impl std::error::Error for BuildError {}
 
-fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
-    inbox_core::FailureText::of_error(error).as_str().to_owned()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn main_prints_the_list() {
+        let problems = vec!["one".to_owned(), "two".to_owned()];
+        let error: Box<dyn std::error::Error> = BuildError { problems }.into();
+        assert_eq!(
+            format!("{error:?}"),
+            "the inbox cannot start, 2 problems:\n- one\n- two"
+        );
+    }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use inbox_core::{DeadLetterReason, InvalidTableNames, ReplayRecord};
 
 /// Why an operator's act could not be done. Nothing was changed then, unless it says otherwise.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum OperatorError {
     /// A table or schema name cannot be used.
@@ -146,6 +146,8 @@ pub enum OperatorError {
     #[error("the database failed")]
     Database(#[from] sqlx::Error),
 }
+
+inbox_core::debug_in_words!(OperatorError);
 
 impl OperatorError {
     /// Whether it is about one entry, so that the next one can be tried.
