@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::model::{Context, Job, Route};
-use crate::observe::Monitor;
+use crate::observe::{Monitor, keep_watch};
 use crate::operate::stored::{Progress, Rehearsal};
 use crate::operate::{OperatorError, Purge};
 use crate::process::{hand_back, rehearse, run_store, run_worker};
@@ -92,7 +92,10 @@ impl<Db: InboxDatabase> Inbox<Db> {
         );
         // A task of its own, so that the orderly end does not depend on being polled by the caller.
         let mut running = pin!(joined(tokio::spawn(self.run())));
-        cx.unless_stopped(shutdown).await;
+        tokio::select! {
+            _ = cx.unless_stopped(shutdown) => {}
+            () = keep_watch(cx.monitor.clone()) => {}
+        }
         tracing::info!(grace = ?cx.settings.grace, "stopping");
         cx.stop.cancel();
         let stopped = match tokio::time::timeout(cx.settings.grace, &mut running).await {

@@ -83,7 +83,7 @@ mod wait;
 pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
 pub use model::{RelayPolicy, RetryPolicy};
-pub use observe::{Condition, Counts, Health, Monitor, RelayStatus};
+pub use observe::{Condition, Counts, Health, LOG_FILTER, Monitor, RelayStatus};
 pub use operate::{
     OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, outbox, stored,
 };

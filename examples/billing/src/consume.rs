@@ -72,9 +72,7 @@ async fn write_receipt(
 
 pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, String> {
     let pool = database().await?;
-    // RabbitMQ's client logs an error for each queue that is asked for before it is made.
-    let filter = std::env::var("RUST_LOG")
-        .unwrap_or_else(|_| "warn,inbox_runtime=info,lapin=off".to_owned());
+    let filter = std::env::var("RUST_LOG").unwrap_or(inbox_runtime::LOG_FILTER.into());
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false)

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::refusals::Refusals;
+use super::refusals::{Every, Refusals};
 
 /// After so many failed tries in a row, or dead letters in a series, somebody should look.
 pub(super) const TOO_MANY: u32 = 10;
@@ -95,6 +95,8 @@ pub(crate) struct Counters {
     pub(crate) refusals: Refusals,
     /// Apart, because a slow stored handler may have no success for long while many good messages are stored.
     pub(crate) refusals_on_receipt: Refusals,
+    /// When a message that has been failing for long is logged as an error.
+    pub(crate) alarm: Every,
 }
 
 impl Counters {
@@ -105,6 +107,7 @@ impl Counters {
             series: Mutex::default(),
             refusals: Refusals::new(pause_after),
             refusals_on_receipt: Refusals::new(pause_after),
+            alarm: Every::new(Duration::from_mins(1)),
         }
     }
 

@@ -52,14 +52,58 @@ impl Health {
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
-        self.servers()
-            .any(|server| matches!(server, Condition::Down { .. }))
-            || !self.paused_sources.is_empty()
-            || !self.paused_consumers.is_empty()
-            || !self.failing_consumers.is_empty()
-            || self.recent_dead_letters >= TOO_MANY.into()
-            || self.is_outbox_stuck
-            || self.fault.is_some()
+        !self.troubles().is_empty()
+    }
+
+    /// Why it [needs attention](Self::needs_attention), one sentence for each reason.
+    #[must_use]
+    pub fn troubles(&self) -> Vec<String> {
+        let down = |server: &str, condition: &Condition| match condition {
+            Condition::Down { since, error, .. } => Some(format!(
+                "{server} has been down for {} s: {error}",
+                since.as_secs()
+            )),
+            _ => None,
+        };
+        let mut troubles = Vec::from_iter(down("the database", &self.database));
+        for (name, source) in &self.sources {
+            troubles.extend(down(&format!("the source `{name}`"), source));
+        }
+        for (kind, names, state) in [
+            (
+                "source",
+                &self.paused_sources,
+                "is paused: no handler takes its messages",
+            ),
+            (
+                "consumer",
+                &self.paused_consumers,
+                "is paused: it refuses every message",
+            ),
+            (
+                "consumer",
+                &self.failing_consumers,
+                "fails on every message",
+            ),
+        ] {
+            troubles.extend(
+                names
+                    .iter()
+                    .map(|name| format!("the {kind} `{name}` {state}")),
+            );
+        }
+        let dead_letters = self.recent_dead_letters;
+        if dead_letters >= TOO_MANY.into() {
+            troubles.push(format!(
+                "{dead_letters} messages have become dead letters lately"
+            ));
+        }
+        if self.is_outbox_stuck {
+            troubles
+                .push("the outbox has a dead letter, or a message that does not go out".to_owned());
+        }
+        troubles.extend(self.fault.clone());
+        troubles
     }
 
     fn servers(&self) -> impl Iterator<Item = &Condition> {

@@ -1,5 +1,6 @@
 //! What the stages report to: counts, health, the database's clock, and the hook of tests. Knows nothing of the stages.
 
+mod alarm;
 mod clock;
 mod counts;
 mod health;
@@ -8,6 +9,8 @@ mod refusals;
 mod relay;
 mod step;
 
+pub use alarm::LOG_FILTER;
+pub(crate) use alarm::{TOO_LONG, keep_watch};
 pub(crate) use clock::Clock;
 pub use counts::Counts;
 pub(crate) use counts::{Counters, Event};

@@ -64,7 +64,7 @@ pub(crate) struct Every {
 }
 
 impl Every {
-    const fn new(interval: Duration) -> Self {
+    pub(super) const fn new(interval: Duration) -> Self {
         Self {
             interval,
             last: Mutex::new(None),

@@ -7,7 +7,7 @@ use inbox_core::{DeadLetterReason, ErrorClass, HandlerError, InboxDatabase, Peer
 use super::park::{park, wait};
 use super::{dead_letter, pause};
 use crate::model::{Outcome, Registered, Retry, Spent};
-use crate::observe::Event;
+use crate::observe::{Event, TOO_LONG};
 use crate::process::worker::{Failure, FailureKind, Member, Worker, guarded, statement};
 
 const COUNTING: &str = "counting the failure";
@@ -99,6 +99,16 @@ async fn count<Db: InboxDatabase>(
     if !is_spared {
         member.job.has_open_start = false;
         report(handler, member, failure, attempts);
+    }
+    // With little traffic the health never sees ten failures. A delay that the handler asked for is no trouble.
+    if spent.since_first >= TOO_LONG && asked.is_none() && handler.counters.alarm.take_turn() {
+        tracing::error!(
+            consumer = %handler.consumer,
+            message_id = %member.id,
+            minutes = spent.since_first.as_secs() / 60,
+            failure = failure.text.as_str(),
+            "a message has been failing for minutes, and others may too"
+        );
     }
     Ok(next)
 }
