@@ -76,6 +76,7 @@ mod operate;
 mod process;
 mod receive;
 mod relay;
+mod signal;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod wait;
@@ -87,6 +88,7 @@ pub use observe::{Condition, Counts, Health, LOG_FILTER, Monitor, RelayStatus};
 pub use operate::{
     OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, outbox, stored,
 };
+pub use signal::shutdown_signal;
 
 #[doc(hidden)]
 pub use inbox_core::__private;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler, shutdown_signal};
 use sqlx::Postgres;
 
 use crate::broker::{Broker, CHARGES, ORDERS};
@@ -104,26 +104,4 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
     });
     inbox.run_until(shutdown_signal()).await;
     Ok(true)
-}
-
-/// Ctrl-C, or what a service manager sends.
-async fn shutdown_signal() {
-    let interrupted = tokio::signal::ctrl_c();
-    #[cfg(unix)]
-    {
-        let terminated = async {
-            match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
-                Ok(mut signal) => signal.recv().await,
-                Err(_) => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            _ = interrupted => {}
-            _ = terminated => {}
-        }
-    }
-    #[cfg(not(unix))]
-    {
-        let _ = interrupted.await;
-    }
 }

@@ -84,8 +84,7 @@ async fn main() -> Result<(), BoxError> {
     println!(
         "listening on http://{ADDRESS}/bank; send the README's `curl` line twice, then press Ctrl-C"
     );
-    let ctrl_c = async { drop(tokio::signal::ctrl_c().await) };
-    run(&pool, listener, ctrl_c).await?;
+    run(&pool, listener, inbox_runtime::shutdown_signal()).await?;
     println!("\nin the books: {:?}", bookings(&pool).await?);
     Ok(())
 }
