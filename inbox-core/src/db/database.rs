@@ -21,8 +21,9 @@ use crate::tables::Tables;
 /// clock. The trait is sealed, because a wrong implementation would break the guarantee.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot hold an inbox",
-    label = "not an inbox database",
-    note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)"
+    label = "not a database of sqlx 0.9, or its feature of this framework is off",
+    note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
+    note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
 )]
 pub trait InboxDatabase:
     Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Retention

@@ -103,7 +103,7 @@ impl Given {
                     written,
                     format!("unknown option `{name}` of `{}`", whole.name),
                 )
-                .help(unknown::remedy_within(whole, &name)),
+                .help(unknown::remedy_within(whole, &name, count(input))),
             };
             self.unknown.push(name);
             return Err(finding);
@@ -315,4 +315,11 @@ fn rest_of_option(input: ParseStream<'_>) -> TokenStream {
         token.to_tokens(&mut rest);
     }
     rest
+}
+
+/// The whole number behind `=`, if that is what follows.
+fn count(input: ParseStream<'_>) -> Option<u32> {
+    let ahead = input.fork();
+    ahead.parse::<Token![=]>().ok()?;
+    ahead.parse::<syn::LitInt>().ok()?.to_string().parse().ok()
 }

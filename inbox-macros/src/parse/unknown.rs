@@ -27,6 +27,9 @@ const SHARING: &[&str] = &[
     "share_transactions",
 ];
 
+/// Words in `retry(..)` that, with a number, mean how often and not how long.
+const ATTEMPTS: &[&str] = &["max", "maximum", "limit", "up_to", "times", "count"];
+
 const CRON: &str = r#"source("nightly", Cron::new("settle", "0 2 * * *"))"#;
 
 /// Words that name a setting of the whole inbox, and the method of the builder that sets it.
@@ -86,9 +89,15 @@ pub(crate) fn remedy(unknown: &str) -> String {
     instead(OPTIONS, word)
 }
 
-/// What to write instead of an option in the parentheses of `whole` that does not exist.
-pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str) -> String {
+/// What to write instead of an option in the parentheses of `whole` that does not exist. `count` is its value, if that
+/// is a whole number.
+pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str, count: Option<u32>) -> String {
     let word = snake_case(unknown);
+    if let Some(count) = count.filter(|_| whole.name == "retry" && ATTEMPTS.contains(&&*word)) {
+        return format!(
+            "for the number of attempts write `max_attempts = {count}`, outside of `retry(..)`"
+        );
+    }
     let has_word = |option: &AttrOption| option.words.contains(&word.as_str());
     let is_outer = |option: &&AttrOption| {
         option.name != whole.name && (option.name == word || has_word(option))

@@ -1,5 +1,6 @@
 //! Makes jobs of a delivery: one for each consumer that takes it.
 
+use std::collections::BTreeSet;
 use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
-    Context, Job, Receipt, Registered, Route, Status, Stored, handler_of_row, listens_to,
+    Context, Job, Receipt, Registered, Route, Status, Stored, handler_of_row, list, listens_to,
     takes_type,
 };
 
@@ -94,11 +95,19 @@ fn handlers<Db: InboxDatabase>(
     }
     let why = match type_name {
         None => match envelope.body() {
-            Ok(_) => NO_TYPE.to_owned(),
+            Ok(_) => format!(
+                "the message has no type, and the handlers of its source take only {}; let the producer set the \
+                 type, or leave `on` off a handler",
+                types_taken(route)
+            ),
             Err(why) => format!("the message has no type that can be read: {why}"),
         },
         Some(name) if !route.ignored.contains(name) => {
-            format!("no handler takes messages of type {name:?}")
+            format!(
+                "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
+                 builder's `.ignore([..])`",
+                types_taken(route)
+            )
         }
         // Somebody wants it processed, so it must not vanish in a process that ignores it.
         Some(_) if stored.is_some() => "messages of its type are ignored".to_owned(),
@@ -107,5 +116,7 @@ fn handlers<Db: InboxDatabase>(
     Err(Unrouted::Refused(why))
 }
 
-const NO_TYPE: &str =
-    "the message has no type, and every handler of its source names the types that it takes";
+fn types_taken<Db: InboxDatabase>(route: &Route<Db>) -> String {
+    let types = route.handlers.iter().flat_map(|handler| handler.spec.on);
+    list(BTreeSet::from_iter(types.copied()).into_iter())
+}

@@ -89,7 +89,8 @@ impl Examples<'_> {
     }
 }
 
-/// The place that is meant by text in another form: `/order/id`, `$.order.id`, `Header = x-id`, `x-id`.
+/// The place that is meant by text in another form: `/order/id`, `$.order.id`, `payload.order.id`, `Header = x-id`,
+/// `x-id`.
 pub(crate) fn meant(given: &str) -> Option<String> {
     if given.starts_with('/') {
         return Some(format!("payload:{given}"));
@@ -97,11 +98,14 @@ pub(crate) fn meant(given: &str) -> Option<String> {
     if given.starts_with("$.") {
         return Some(format!("payload:{}", slashed(given)));
     }
-    if let Some((kind, rest)) = given.split_once([':', '=', ' '])
-        && let kind @ ("header" | "payload") = &*kind.trim().to_lowercase()
-    {
-        let rest = rest.trim_start_matches([':', '=', ' ']).trim_end();
-        return Some(format!("{kind}:{rest}"));
+    const SEPARATORS: [char; 5] = [':', '=', ' ', '.', '/'];
+    if let Some((kind, rest)) = given.split_once(SEPARATORS) {
+        let rest = rest.trim_start_matches(SEPARATORS).trim_end();
+        match &*kind.to_lowercase() {
+            "header" | "headers" => return Some(format!("header:{rest}")),
+            "payload" => return Some(format!("payload:{}", slashed(rest))),
+            _ => {}
+        }
     }
     let lower = given.to_lowercase();
     (lower.starts_with("x-") || lower.starts_with("ce-")).then(|| format!("header:{given}"))

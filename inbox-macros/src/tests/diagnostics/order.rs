@@ -16,6 +16,21 @@ fn an_ordering_key_has_one_of_three_forms() {
         ("$.account", "unknown ordering key `$.account`", account),
         ("account", "unknown ordering key `account`", account),
         (
+            "payload.account",
+            "unknown ordering key `payload.account`",
+            account,
+        ),
+        (
+            "payload/account",
+            "unknown ordering key `payload/account`",
+            account,
+        ),
+        (
+            "headers.x-account",
+            "unknown ordering key `headers.x-account`",
+            r#"did you mean `"header:x-account"`?"#,
+        ),
+        (
             "order.account_id",
             "unknown ordering key `order.account_id`",
             r#"did you mean `"payload:/order/account_id"`?"#,

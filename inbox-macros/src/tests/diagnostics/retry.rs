@@ -87,6 +87,14 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
         ("retry(min = \"1s\")", &[(&unknown("min"), first, "min")]),
         ("retry(max = \"1s\")", &[(&unknown("max"), longest, "max")]),
         (
+            "retry(max = 7)",
+            &[(
+                &unknown("max"),
+                "for the number of attempts write `max_attempts = 7`, outside of `retry(..)`",
+                "max",
+            )],
+        ),
+        (
             "retry(maxDelay = \"1s\")",
             &[(&unknown("maxDelay"), longest, "maxDelay")],
         ),

@@ -126,7 +126,11 @@ pub(super) fn id_spaces(
             ));
         }
     }
+    let mut consumers_of: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (consumer, fed_by) in fed {
+        consumers_of.entry(fed_by).or_default().push(consumer);
+    }
+    for (fed_by, consumers) in consumers_of {
         let all_scoped = fed_by.iter().all(|name| {
             sources
                 .iter()
@@ -135,13 +139,17 @@ pub(super) fn id_spaces(
         let all_shared = shared
             .iter()
             .any(|names| fed_by.iter().all(|name| names.contains(*name)));
-        if fed_by.len() > 1 && !all_scoped && !all_shared {
+        if let [first, _, ..] = Vec::from_iter(&fed_by)[..]
+            && !all_scoped
+            && !all_shared
+        {
             problems.push(format!(
-                "consumer `{consumer}` is fed by several sources ({}): if one id means the same message in all of \
-                 them, add `.shared_id_space([{}])`; if not, give each an `.id_scope(..)` or use `id = \"cloudevents\"`; \
-                 if it is meant for one of them, name that in its `from`",
+                "the messages of several sources ({}) all go to {}: give each handler its source, as in \
+                 `from = {first:?}`. If one is meant to take them all, say whether an id means the same message in each \
+                 (`.shared_id_space({:?})`) or not (`.id_scope(source, scope)` for each)",
                 list(fed_by.iter().copied()),
-                fed_by.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
+                list(consumers.into_iter()),
+                Vec::from_iter(&fed_by),
             ));
         }
     }
@@ -188,7 +196,12 @@ mod tests {
     fn two_sources_of_one_consumer_need_a_word_about_their_ids() {
         let two = [source("eu"), source("us")];
         let one = [spec("billing")];
-        assert_eq!(id_spaces(&one, &two, &[]).len(), 1);
+        let found = id_spaces(&[spec("billing"), spec("stock")], &two, &[]);
+        let says = |words| found.len() == 1 && found[0].contains(words);
+        assert!(
+            says("`billing`, `stock`") && says(r#"`from = "eu"`"#),
+            "{found:?}"
+        );
         let shared = [BTreeSet::from(["eu".to_owned(), "us".to_owned()])];
         assert!(id_spaces(&one, &two, &shared).is_empty());
         let scoped = ["eu", "us"].map(|name| SourceFacts {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use inbox_core::{
-    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom,
+    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom, IdProblem,
     InboxDatabase, Known, MessageId, OnDeadLetter, Peer, Reply, Session,
 };
 
@@ -17,6 +17,9 @@ use crate::process::worker::{
 use crate::wait::Taken;
 
 const STORING: &str = "storing the dead letter";
+
+const WHERE_THE_ID_IS: &str = "; let the producer set one, or tell the handler where it is: `id = \"payload:/order_id\"` or \
+    `id = \"header:NAME\"`";
 
 const BLOCKED: &str = "another message under this id, with another payload, is an open dead letter; decide about both";
 
@@ -174,7 +177,9 @@ pub(crate) async fn refuse<Db: InboxDatabase>(
             unclaimed(worker, &job, reason, &FailureText::new(text)).await
         }
         Refusal::NoId(problem) => {
-            let text = FailureText::new(&problem);
+            let is_missing = matches!(problem, IdProblem::Missing { .. });
+            let remedy = if is_missing { WHERE_THE_ID_IS } else { "" };
+            let text = FailureText::new(format!("{problem}{remedy}"));
             let letter = letter_of(&job, problem.found(), DeadLetterReason::InvalidId, &text);
             match unless_paused(&job, &text) {
                 Ok(()) => store(worker, &job, &letter).await,

@@ -241,7 +241,7 @@ on_each_database! {
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
         assert_reported(&refused, &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"]);
-        assert_reported(&refused, &["consumer `stateful` is fed by several sources"]);
+        assert_reported(&refused, &["several sources", "all go to", "`stateful`"]);
         // Told of each source with that name, and by the source as well as by the runtime.
         for words in [["source `more`", "\"a/b\""], ["source `orders`", "`deliveryTag`"]] {
             let told = refused.problems().iter().filter(|problem| words.iter().all(|word| problem.contains(word)));
