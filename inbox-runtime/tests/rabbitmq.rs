@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::IdProblem;
-use inbox_runtime::brokers::{Declaration, QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
 use inbox_runtime::testing::Patience;
 use inbox_runtime::{
     Assignment, Delivery, Envelope, PublishError, Publisher, SettleError, SettleToken, Source,
@@ -844,6 +844,32 @@ async fn a_bound_queue_gets_what_its_exchange_gets() {
     let delivery = next(&mut assignment).await;
     assert_eq!(delivery.envelope.key, Some(format!("{queue}.placed")));
     server.delete(&queue).await;
+}
+
+#[tokio::test]
+async fn services_that_declare_one_exchange_each_get_its_event() {
+    let (server, shop) = (Server::connect().await, unique("shop"));
+    let service = |name, kind| {
+        let queue = short_lived(QueueKind::Quorum).exchange(&shop, kind);
+        let source = broker().queue(format!("{shop}.{name}"));
+        source.declare(queue.bind(&shop, "order.*"))
+    };
+    let mut billing = open(&service("billing", ExchangeKind::Topic), 1).await;
+    let mut stock = open(&service("stock", ExchangeKind::Topic), 1).await;
+    let (destination, event) = (format!("{shop}/order.placed"), Envelope::new("x").id("a"));
+    broker()
+        .publisher()
+        .publish(&destination, &event)
+        .await
+        .unwrap();
+    assert_eq!(id(&next(&mut billing).await), "a");
+    assert_eq!(id(&next(&mut stock).await), "a");
+
+    let refusal = refused(&service("mail", ExchangeKind::Fanout)).await;
+    assert!(refusal.contains("leave `exchange` off"), "{refusal}");
+    for name in ["billing", "stock"] {
+        server.delete(&format!("{shop}.{name}")).await;
+    }
 }
 
 #[tokio::test]

@@ -62,7 +62,9 @@ pub use memory::{Effect, LostAck, MemoryBroker, MemorySource, QueueState, Settle
 pub use nats::{ConsumerDeclaration, DeliverFrom, JetStreamPublisher, JetStreamSource, Nats};
 #[cfg(feature = "rabbitmq")]
 #[cfg_attr(docsrs, doc(cfg(feature = "rabbitmq")))]
-pub use rabbitmq::{Argument, Declaration, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource};
+pub use rabbitmq::{
+    Argument, Declaration, ExchangeKind, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource,
+};
 #[cfg(feature = "redis")]
 #[cfg_attr(docsrs, doc(cfg(feature = "redis")))]
 pub use redis::{Redis, RedisPublisher, RedisSource};

@@ -1,9 +1,9 @@
-//! The queue and the bindings that a source declares.
+//! The queue, the exchanges and the bindings that a source declares.
 
 use std::collections::BTreeMap;
 
 use inbox_core::SourceError;
-use lapin::options::{QueueBindOptions, QueueDeclareOptions};
+use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
@@ -19,15 +19,28 @@ pub enum QueueKind {
     Classic,
 }
 
+/// How an exchange chooses the queues that get a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ExchangeKind {
+    /// By patterns of the routing key, in which `*` is one word and `#` any number: `order.*`.
+    Topic,
+    /// By the whole routing key.
+    Direct,
+    /// All that are bound.
+    Fanout,
+}
+
 /// A queue as a source declares it: made if it is missing, checked if it is there.
 ///
-/// ```
-/// use inbox_runtime::brokers::{Declaration, QueueKind, RabbitMq};
+/// For one event that goes to many services, each declares the same exchange and a queue of its own:
 ///
-/// let orders = RabbitMq::new("amqp://localhost").queue("orders").declare(
+/// ```
+/// use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind, RabbitMq};
+///
+/// let orders = RabbitMq::new("amqp://localhost").queue("billing.orders").declare(
 ///     Declaration::new(QueueKind::Quorum)
-///         .delivery_limit(50)
-///         .dead_letter_exchange("dead")
+///         .exchange("shop", ExchangeKind::Topic)
 ///         .bind("shop", "order.*"),
 /// );
 /// ```
@@ -36,6 +49,7 @@ pub struct Declaration {
     kind: QueueKind,
     pub(super) durable: bool,
     arguments: Vec<(String, Argument)>,
+    exchanges: Vec<(String, ExchangeKind)>,
     bindings: Vec<(String, String)>,
 }
 
@@ -110,6 +124,7 @@ impl Declaration {
             kind,
             durable: true,
             arguments: Vec::new(),
+            exchanges: Vec::new(),
             bindings: Vec::new(),
         }
     }
@@ -152,7 +167,14 @@ impl Declaration {
         self
     }
 
-    /// Binds the queue to an exchange, which must exist. Bindings are only added, never removed.
+    /// Declares a durable exchange too, before the queue is [bound](Self::bind).
+    #[must_use]
+    pub fn exchange(mut self, name: impl Into<String>, kind: ExchangeKind) -> Self {
+        self.exchanges.push((name.into(), kind));
+        self
+    }
+
+    /// Binds the queue to an exchange that exists or is [declared](Self::exchange). Bindings are only added, never removed.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push((exchange.into(), routing_key.into()));
@@ -235,6 +257,14 @@ impl Declaration {
                 ));
             }
         }
+        for (name, _) in &self.exchanges {
+            if !(1..=255).contains(&name.len()) || name.starts_with("amq.") {
+                problems.push(format!(
+                    "the exchange `{name}` cannot be declared: its name must have 1 to 255 bytes, and those that begin \
+                     with `amq.` are the server's own and need no `exchange`"
+                ));
+            }
+        }
         for (exchange, routing_key) in &self.bindings {
             if exchange.is_empty() {
                 problems.push(format!(
@@ -257,6 +287,9 @@ impl Declaration {
         queue: &str,
         name: &ShortString,
     ) -> Result<(), SourceError> {
+        for (exchange, kind) in &self.exchanges {
+            declare_exchange(channel, exchange, *kind).await?;
+        }
         let arguments = table(&self.arguments())?;
         let options = QueueDeclareOptions {
             durable: self.durable,
@@ -289,7 +322,8 @@ impl Declaration {
                 .await
                 .map_err(|error| {
                     let remedy = if is_soft(&error, &AMQPSoftError::NOTFOUND) {
-                        ": create the exchange first, or correct its name in `bind`"
+                        ": create the exchange first, as `.exchange(name, ExchangeKind::Topic)` does, or correct its name \
+                         in `bind`"
                     } else {
                         ""
                     };
@@ -301,6 +335,30 @@ impl Declaration {
         }
         Ok(())
     }
+}
+
+async fn declare_exchange(
+    channel: &lapin::Channel,
+    name: &str,
+    kind: ExchangeKind,
+) -> Result<(), SourceError> {
+    let kind = match kind {
+        ExchangeKind::Topic => lapin::ExchangeKind::Topic,
+        ExchangeKind::Direct => lapin::ExchangeKind::Direct,
+        ExchangeKind::Fanout => lapin::ExchangeKind::Fanout,
+    };
+    let durable = ExchangeDeclareOptions {
+        durable: true,
+        ..ExchangeDeclareOptions::default()
+    };
+    let exchange = short(name).map_err(SourceError::new)?;
+    let declaring = channel.exchange_declare(exchange, kind, durable, FieldTable::default());
+    declaring.await.map_err(|error| {
+        SourceError::new(format!(
+            "the exchange `{name}` cannot be declared ({}): if it is somebody else's, leave `exchange` off and only `bind`",
+            reason(&error)
+        ))
+    })
 }
 
 pub(super) fn table(arguments: &Arguments) -> Result<FieldTable, SourceError> {

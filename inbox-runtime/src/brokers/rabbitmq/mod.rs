@@ -13,6 +13,6 @@ mod unsettled;
 mod wire;
 
 pub use broker::RabbitMq;
-pub use declaration::{Argument, Declaration, QueueKind};
+pub use declaration::{Argument, Declaration, ExchangeKind, QueueKind};
 pub use publisher::RabbitMqPublisher;
 pub use source::RabbitMqSource;

@@ -349,6 +349,7 @@ impl Source for RabbitMqSource {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::rabbitmq::declaration::ExchangeKind;
 
     fn source() -> RabbitMqSource {
         RabbitMq::new("amqp://localhost").queue("orders")
@@ -431,6 +432,10 @@ mod tests {
                 "`a` twice",
             ),
             (source().declare(classic().argument("", 1)), "1 to 255"),
+            (
+                source().declare(classic().exchange("amq.topic", ExchangeKind::Topic)),
+                "need no `exchange`",
+            ),
             (
                 source().declare(classic().bind("", "key")),
                 "default exchange",
