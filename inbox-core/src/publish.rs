@@ -145,11 +145,11 @@ impl<'t, Db: InboxDatabase> Publishing<'t, Db> {
     }
 
     fn json(mut self, message: &(impl Serialize + ?Sized)) -> Self {
-        match serde_json::to_vec(message) {
-            Ok(json) => self.envelope.payload = json.into(),
+        match Envelope::json(message) {
+            Ok(envelope) => self.envelope = envelope,
             Err(error) => self.problem = Some(error.into()),
         }
-        self.content_type("application/json")
+        self
     }
 
     /// Keeps it in order with the other messages of this key, whatever their destinations. The broker gets the key too.

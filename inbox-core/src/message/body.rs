@@ -66,7 +66,7 @@ impl Envelope {
 
     /// The body, decoded as JSON. An empty one is `null`.
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, UnreadablePayload> {
-        match &*self.json()? {
+        match &*self.body_as_json()? {
             [] => json::read(b"null").map_err(|_| {
                 UnreadablePayload::new(
                     "it is empty, or a CloudEvent without data; a handler that expects this takes an `Option`",
@@ -78,7 +78,7 @@ impl Envelope {
 
     /// The value at a JSON pointer into the body, which in a structured event is also called `/data`.
     pub(super) fn find(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
-        let body = self.json()?;
+        let body = self.body_as_json()?;
         if body.is_empty() {
             return Ok(None);
         }
@@ -98,7 +98,7 @@ impl Envelope {
     }
 
     /// The body for a reader of JSON, to which the text of an event is a string.
-    fn json(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
+    fn body_as_json(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         self.unwrapped(|text| serde_json::Value::String(text).to_string())
     }
 

@@ -45,6 +45,15 @@ impl Envelope {
         }
     }
 
+    /// An envelope whose payload is `message` as JSON. Give it an [`id`](Self::id) before it is published.
+    ///
+    /// # Errors
+    ///
+    /// The message cannot be JSON, like a map whose keys are no texts.
+    pub fn json(message: &(impl serde::Serialize + ?Sized)) -> serde_json::Result<Self> {
+        Ok(Self::new(serde_json::to_vec(message)?).content_type("application/json"))
+    }
+
     /// Sets the id.
     #[must_use]
     pub fn id(mut self, id: impl Into<String>) -> Self {
