@@ -2,7 +2,7 @@
 
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
-use futures_util::{TryFutureExt as _, TryStreamExt as _};
+use futures_util::{TryFutureExt as _, TryStreamExt as _, future, stream};
 use sqlx::{Database, Either, Execute, Executor, SqlStr};
 use sqlx_core::describe::Describe;
 use sqlx_core::error::BoxDynError;
@@ -53,6 +53,10 @@ macro_rules! executor_for_tx {
                 'c: 'e,
                 E: 'q + Execute<'q, $db>,
             {
+                if let Some(fault) = self.due_fault() {
+                    let error = self.strike(&fault, query.sql().as_str());
+                    return Box::pin(stream::iter([Err(error)]));
+                }
                 let (conn, last_error, dirty) = self.start_statement();
                 let answers = conn.fetch_many(Watched { query, dirty });
                 Box::pin(answers.inspect_err(|error| last_error.note::<$db>(error)))
@@ -66,6 +70,9 @@ macro_rules! executor_for_tx {
                 'c: 'e,
                 E: 'q + Execute<'q, $db>,
             {
+                if let Some(fault) = self.due_fault() {
+                    return Box::pin(future::err(self.strike(&fault, query.sql().as_str())));
+                }
                 let (conn, last_error, dirty) = self.start_statement();
                 let answer = conn.fetch_optional(Watched { query, dirty });
                 Box::pin(answer.inspect_err(|error| last_error.note::<$db>(error)))

@@ -22,6 +22,7 @@ mod dead_letter;
 mod error;
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 mod executor;
+mod fault;
 mod handler;
 mod message;
 mod outgoing;
@@ -34,8 +35,6 @@ pub use broker::{
     Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, Peer, PublishError, Publisher,
     Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
 };
-#[doc(hidden)]
-pub use db::ClosedUnlessDone;
 pub use db::{
     Aggregate, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect,
     Done, Ended, Ending, ErrorClass, Existing, Expiring, Fate, Finding, FoundClaim, Heard,
@@ -45,6 +44,8 @@ pub use db::{
     RoundBegin, RowKey, Scan, Selection, Severity, StepAnswer, StepLease, StepRows, StepState,
     StoppedAggregate, StoredContent, StoredRows, TransactionOptions, Turn, Unsent, WaitingMessage,
 };
+#[doc(hidden)]
+pub use db::{ClosedUnlessDone, MessageState, TestRows, Unfinished};
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
@@ -52,6 +53,8 @@ pub use dead_letter::{
 #[doc(hidden)]
 pub use error::with_causes;
 pub use error::{BoxError, HandlerError};
+#[doc(hidden)]
+pub use fault::StatementFault;
 #[doc(hidden)]
 pub use handler::StepRequest;
 pub use handler::{

@@ -262,6 +262,9 @@ impl<'t, Db: InboxDatabase> Publishing<'t, Db> {
         );
         match self.writer {
             Writer::Handler(tx) => {
+                if let Some(fault) = tx.due_fault() {
+                    return Err(tx.strike(&fault, &format!("publish({:?}, ..)", self.destination)));
+                }
                 tx.has_published = true;
                 let (conn, last_error, _) = tx.start_statement();
                 let inserted = insert::<Db>(conn, outbox, &row).await;

@@ -17,6 +17,7 @@ use crate::db::{
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
+use crate::fault::StatementFault;
 use crate::message::{Answer, Envelope, MessageId};
 use crate::outgoing::{Cause, Target};
 use crate::tx::{OnDrop, Tx};
@@ -25,6 +26,7 @@ use crate::tx::{OnDrop, Tx};
 pub struct Layout<Db: InboxDatabase> {
     statements: Db::Statements,
     target: Arc<Target>,
+    fault: Option<Arc<StatementFault>>,
 }
 
 impl<Db: InboxDatabase> Layout<Db> {
@@ -32,7 +34,11 @@ impl<Db: InboxDatabase> Layout<Db> {
     #[must_use]
     pub fn new(statements: Db::Statements) -> Self {
         let target = Arc::new(Target::new(OutboxName::resolved::<Db>(&statements)));
-        Self { statements, target }
+        Self {
+            statements,
+            target,
+            fault: None,
+        }
     }
 
     /// Says what checks the messages that handlers publish, how large they may be, and whether other processes are told.
@@ -49,6 +55,13 @@ impl<Db: InboxDatabase> Layout<Db> {
             notifies,
             largest_payload,
         });
+        self
+    }
+
+    /// Lets a test fail statements of handlers.
+    #[must_use]
+    pub fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
+        self.fault = fault;
         self
     }
 
@@ -118,6 +131,7 @@ impl<Db: InboxDatabase> Session<Db> {
             OnDrop::Close,
             Arc::clone(&layout.target),
         );
+        tx.fault.clone_from(&layout.fault);
         let state = Db::prepare(tx.conn(), &layout.statements, pool).await?;
         Ok(Self {
             tx,

@@ -118,6 +118,24 @@ impl Tables {
         self
     }
 
+    /// Names all tables `{prefix}_processed`, `{prefix}_outbox` and so on: for a second inbox in the same schema.
+    #[must_use]
+    pub fn prefix(self, prefix: &str) -> Self {
+        let named = |table| format!("{prefix}_{table}");
+        Self {
+            schema: self.schema,
+            processed: named("processed"),
+            dead_letters: named("dead_letters"),
+            attempts: named("attempts"),
+            messages: named("messages"),
+            locks: named("locks"),
+            replays: named("replays"),
+            outbox: named("outbox"),
+            steps: named("steps"),
+            migrations: named("migrations"),
+        }
+    }
+
     /// The schema that was asked for.
     #[must_use]
     pub fn schema_name(&self) -> Option<&str> {

@@ -10,6 +10,7 @@ use sqlx::pool::PoolConnection;
 use sqlx_core::transaction::TransactionManager;
 
 use crate::db::{ErrorClass, InboxDatabase};
+use crate::fault::StatementFault;
 use crate::outgoing::{Cause, Target};
 use crate::tables::Tables;
 
@@ -30,6 +31,8 @@ pub struct Tx<Db: InboxDatabase> {
     pub(crate) cause: Option<Cause>,
     /// Whether the open transaction may have written to the outbox.
     pub(crate) has_published: bool,
+    /// Only in tests.
+    pub(crate) fault: Option<Arc<StatementFault>>,
 }
 
 /// What happens to the connection when the `Tx` goes.
@@ -110,6 +113,7 @@ impl<Db: InboxDatabase> Tx<Db> {
             target,
             cause: None,
             has_published: false,
+            fault: None,
         }
     }
 
@@ -132,6 +136,22 @@ impl<Db: InboxDatabase> Tx<Db> {
     /// Whether something ran since the last call that may have changed the session itself.
     pub(crate) fn take_dirty(&mut self) -> bool {
         std::mem::take(&mut self.dirty.0)
+    }
+
+    /// The fault by which a test fails the next statement. In a savepoint a handler may carry on after an error.
+    pub(crate) fn due_fault(&self) -> Option<Arc<StatementFault>> {
+        let is_outermost = || Db::TransactionManager::get_transaction_depth(&self.conn) <= 1;
+        let fault = self.fault.as_ref();
+        fault
+            .filter(|fault| is_outermost() && fault.is_due())
+            .cloned()
+    }
+
+    /// Fails a statement without running it.
+    pub(crate) fn strike(&mut self, fault: &StatementFault, statement: &str) -> sqlx::Error {
+        let error = fault.strike(statement);
+        self.last_error.note::<Db>(&error);
+        error
     }
 
     /// Forgets the last error, and lends the executor what it needs for a statement.

@@ -24,6 +24,7 @@ pub struct Inbox<Db: InboxDatabase> {
     /// With every handler: for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
     pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
+    pub(crate) poller: Option<Poller<Db>>,
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
 }
@@ -122,9 +123,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
             let routes = self.receivers.iter().map(|receiver| &receiver.route);
             tasks.extend([
                 tokio::spawn(Leaser::new(Arc::clone(cx), routes, &self.any_source).run()),
-                tokio::spawn(Poller::new(Arc::clone(cx), self.any_source.handlers).run()),
                 tokio::spawn(run_store(Arc::clone(cx), self.arrivals)),
             ]);
+            tasks.extend(self.poller.map(|poller| tokio::spawn(poller.run())));
             let worker = |number| tokio::spawn(run_worker(Arc::clone(cx), number));
             workers.extend((0..cx.concurrency.get()).map(worker));
         }

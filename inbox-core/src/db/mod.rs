@@ -16,6 +16,7 @@
 //! | `steps` | the answers of calls to outside services |
 //! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
+//! | `testing` | what the testing kit reads, and its clock |
 //! | `errors` | what an error code means |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
 
@@ -51,6 +52,7 @@ mod session;
 mod sqlite;
 mod steps;
 mod stored;
+mod testing;
 mod time;
 
 pub use checkout::ClosedUnlessDone;
@@ -74,3 +76,4 @@ pub use stored::{
     ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
     StoredRows, Turn, WaitingMessage,
 };
+pub use testing::{MessageState, TestRows, Unfinished};

@@ -19,7 +19,7 @@ use crate::model::{
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch};
 use crate::operate::Purge;
-use crate::receive::{BrokerReceiver, Demands};
+use crate::receive::{BrokerReceiver, Demands, Poller};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
@@ -126,6 +126,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             rows,
         });
     Some(Inbox {
+        poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),
         cx,
         receivers,
         any_source,

@@ -55,6 +55,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 inspection.largest_payload.0,
                 config.settings.listen_notify,
             );
+            let layout = layout.with_fault(config.fault.clone());
             assemble(config, layout, clock, asked)
         }
         _ => None,

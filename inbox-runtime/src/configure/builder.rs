@@ -35,7 +35,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
 /// The configuration of an [`Inbox`]. [`InboxBuilder::build`] checks all of it.
 #[must_use = "nothing is checked or run before `.build()`"]
 pub struct InboxBuilder<Db: InboxDatabase> {
-    config: Config<Db>,
+    pub(super) config: Config<Db>,
 }
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {

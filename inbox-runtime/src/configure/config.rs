@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    HandlerOn, HandlerSpec, InboxDatabase, Peer, Publisher, Requirements, Source, StateMap, Tables,
+    HandlerOn, HandlerSpec, InboxDatabase, Peer, Publisher, Requirements, Source, StateMap,
+    StatementFault, Tables,
 };
 use sqlx::Pool;
 
@@ -41,6 +42,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) purge: Option<PurgePolicy>,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
     pub(super) hook: StepHook,
+    pub(super) fault: Option<Arc<StatementFault>>,
 }
 
 /// A handler that was given to the builder and not checked yet.
@@ -73,6 +75,7 @@ impl<Db: InboxDatabase> Config<Db> {
             purge: Some(PurgePolicy::default()),
             redelivery_windows: Vec::new(),
             hook: StepHook::default(),
+            fault: None,
         }
     }
 

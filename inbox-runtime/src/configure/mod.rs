@@ -5,6 +5,8 @@ mod build;
 mod builder;
 mod checks;
 mod config;
+#[cfg(feature = "testing")]
+mod for_test;
 
 pub use build::BuildError;
 pub use builder::InboxBuilder;

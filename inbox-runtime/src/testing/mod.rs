@@ -1,15 +1,16 @@
-//! Stop or observe the delivery path at each of its numbered steps; prove a broker adapter.
+//! Test your handlers on your own database: [`TestInbox`], and the [chapter of the guide](crate::guide::testing).
 //!
-//! A test that wants to know what a crash leaves behind gives the builder a hook that ends the process at one
-//! step; a test of the order of events records them ([`recorded`]); one that waits for something has [`Patience`]. Whoever
-//! writes an adapter for a broker proves it with [`conformance`].
+//! The rest is for tests of your own design. A hook can stop or observe the path at each [`Step`]; [`recorded`] notes
+//! the order of events; [`Patience`] waits. Whoever writes an adapter for a broker proves it with [`conformance`].
 
 #[cfg(feature = "conformance")]
 #[cfg_attr(docsrs, doc(cfg(feature = "conformance")))]
 pub mod conformance;
+mod kit;
 mod patience;
 pub mod recorded;
 
+pub use kit::{Checks, Outcome, Published, TestInbox, message};
 pub use patience::Patience;
 
 pub use crate::observe::Step;

@@ -5,6 +5,7 @@
 mod asynchronous_commit;
 mod clocks;
 mod dead_letter_store;
+mod kit;
 mod made_by_hand;
 mod retention;
 mod startup;

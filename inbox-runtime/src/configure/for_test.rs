@@ -1,0 +1,80 @@
+//! Turns an application's configuration into that of the testing kit.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Capabilities, IdSource, InboxDatabase, Peer, StatementFault, Tables};
+
+use super::builder::InboxBuilder;
+use super::config::Config;
+use crate::brokers::{MemoryBroker, MemorySource};
+
+impl<Db: InboxDatabase> InboxBuilder<Db> {
+    /// The same handlers on tables with this prefix, and on queues of `broker` that are named like their sources.
+    pub(crate) fn for_test(
+        mut self,
+        prefix: &str,
+        broker: &MemoryBroker,
+        fault: Arc<StatementFault>,
+    ) -> (Self, Tables) {
+        let config = &mut self.config;
+        if config.sources.is_empty() {
+            invent_sources(config, broker);
+        } else {
+            replace_sources(config, broker);
+        }
+        config.tables = config.tables.clone().prefix(prefix);
+        config.migrate = true;
+        config.purge = None;
+        config.fault = Some(fault);
+        let settings = &mut config.settings;
+        // Whatever waits does so in the database, where the kit can move its time.
+        settings.longest_delay_in_memory = Duration::from_millis(1);
+        // One that a crashed process had asked for may be granted after the kit has ended the others.
+        settings.lease = Duration::from_secs(5);
+        settings.pause_after = u32::MAX;
+        settings.listen_notify = false;
+        let tables = config.tables.clone();
+        (self, tables)
+    }
+}
+
+/// One for each name in a handler's `from`.
+fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
+    let named = config.specs().flat_map(|spec| spec.from);
+    let mut names = BTreeSet::from_iter(named.map(|name| (*name).to_owned()));
+    if names.is_empty() {
+        names.insert("test".to_owned());
+    }
+    for name in &names {
+        config
+            .sources
+            .push((name.clone(), Box::new(queue(broker, name, false))));
+    }
+    config.shared_id_spaces.push(names);
+}
+
+/// Each finds ids where the real one does. An endpoint of an API stays: its answers come through its router.
+fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
+    for (name, mut source) in std::mem::take(&mut config.sources) {
+        let real = source.capabilities();
+        if real.peer != Peer::Client {
+            let scope = config.scope_of(&name, &*source);
+            config
+                .id_scopes
+                .extend(scope.map(|scope| (name.clone(), scope)));
+            // A publisher would have put `Envelope::id` into one of those places.
+            let places = source.id_sources().into_iter().chain([IdSource::Property]);
+            source = Box::new(queue(broker, &name, real.orders_by_key).id_from(places));
+        }
+        config.sources.push((name, source));
+    }
+}
+
+fn queue(broker: &MemoryBroker, name: &str, orders_by_key: bool) -> MemorySource {
+    let without_delays = Capabilities::new().counts_hand_backs(false);
+    broker
+        .queue(name)
+        .behave_as(without_delays.orders_by_key(orders_by_key))
+}

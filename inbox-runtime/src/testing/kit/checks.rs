@@ -1,0 +1,236 @@
+//! The tests that every handler should have.
+
+use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use inbox_core::{Envelope, InboxDatabase};
+
+use super::inbox::TestInbox;
+use super::message::Outcome;
+use super::process::{Process, or_panic};
+use crate::brokers::MemoryBroker;
+use crate::observe::Step;
+
+/// How often a message is waited for that is not processed yet.
+const ROUNDS: usize = 10;
+
+/// How long the first of two copies stays in its transaction, for the second to run into it.
+const OVERLAP: Duration = Duration::from_millis(50);
+
+impl<Db: InboxDatabase> TestInbox<'_, Db> {
+    /// Ready-made checks that a message has its effect once, whatever happens.
+    ///
+    /// `message(n)` makes the n-th of many messages that differ, also in their ids. `effect` reads a number that each of
+    /// them changes by the same amount, such as the count of a table's rows or a balance.
+    pub fn checks<Message, Effect>(
+        &self,
+        message: Message,
+        effect: Effect,
+    ) -> Checks<'_, Db, Message, Effect>
+    where
+        Message: FnMut(i64) -> Envelope,
+        Effect: AsyncFnMut() -> sqlx::Result<i64>,
+    {
+        Checks {
+            inbox: self,
+            message,
+            effect,
+        }
+    }
+}
+
+/// Checks of your handlers, from [`TestInbox::checks`].
+///
+/// Each first delivers a message undisturbed, to learn its effect. Then it **panics** if a disturbed one has another.
+#[must_use = "nothing is checked without `.all().await`"]
+pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
+    inbox: &'i TestInbox<'i, Db>,
+    message: Message,
+    effect: Effect,
+}
+
+/// What an undisturbed message does.
+struct Usual {
+    change: i64,
+    steps: Vec<Step>,
+}
+
+/// A message on its way.
+struct Trial {
+    source: String,
+    message: Envelope,
+    effect_before: i64,
+}
+
+impl<Db, Message, Effect> Checks<'_, Db, Message, Effect>
+where
+    Db: InboxDatabase,
+    Message: FnMut(i64) -> Envelope,
+    Effect: AsyncFnMut() -> sqlx::Result<i64>,
+{
+    /// All four.
+    pub async fn all(&mut self) {
+        self.duplicate().await;
+        self.two_copies_at_once().await;
+        self.crash_at_each_step().await;
+        self.swallowed_errors().await;
+    }
+
+    /// A message that comes again does nothing.
+    pub async fn duplicate(&mut self) {
+        let (process, usual) = self.begin().await;
+        let trial = self.trial(&process).await;
+        trial.send(&process.broker);
+        process.work().await;
+        trial.send(&process.broker);
+        self.expect(&process, &trial, &usual, "that came twice")
+            .await;
+    }
+
+    /// A copy that reaches a second process, while the first is in its transaction, does nothing.
+    pub async fn two_copies_at_once(&mut self) {
+        let (first, usual) = self.begin().await;
+        let second = self.process().await;
+        let trial = self.trial(&first).await;
+        let (broker, source, copy) = (
+            second.broker.clone(),
+            trial.source.clone(),
+            trial.message.clone(),
+        );
+        let is_in_transaction = |step: &Step| matches!(step, Step::AfterClaim | Step::BeforeStore);
+        let steps = usual.steps.iter().position(is_in_transaction);
+        first.tripwire.arm(steps.unwrap_or_default(), move || {
+            broker.publish(&source, copy);
+            std::thread::sleep(OVERLAP);
+        });
+        trial.send(&first.broker);
+        first.work().await;
+        second.work().await;
+        self.expect(&first, &trial, &usual, "that reached two processes at once")
+            .await;
+    }
+
+    /// The process crashes at each [`Step`] that the message takes, and the next one finishes the work.
+    ///
+    /// This finds what a handler writes past its transaction, through a pool or to another service.
+    pub async fn crash_at_each_step(&mut self) {
+        let (mut process, usual) = self.begin().await;
+        for (passed, step) in usual.steps.iter().enumerate() {
+            let trial = self.trial(&process).await;
+            process.tripwire.arm(passed, process.crash());
+            trial.send(&process.broker);
+            process.work().await;
+            process = process.restart(&self.inbox.setup).await;
+            let what = format!("whose process crashed at `Step::{step:?}`");
+            self.expect(&process, &trial, &usual, &what).await;
+        }
+    }
+
+    /// Each statement of the handler fails once, and the handler must not return `Ok` then.
+    ///
+    /// Statements in a savepoint do not fail, nor those that run on the connection itself (`&mut **tx`).
+    pub async fn swallowed_errors(&mut self) {
+        let (process, usual) = self.begin().await;
+        let calls = |steps: &[Step]| {
+            steps
+                .iter()
+                .filter(|step| **step == Step::AfterHandler)
+                .count()
+        };
+        for passed in 0.. {
+            let trial = self.trial(&process).await;
+            process.fault.after(passed);
+            trial.send(&process.broker);
+            finish(&process, &trial, "whose statement failed once").await;
+            let Some(statement) = process.fault.take() else {
+                return;
+            };
+            assert!(
+                calls(&process.tripwire.take_steps()) > calls(&usual.steps),
+                "a handler returned Ok although this had failed: {statement}\n\
+                 help: return the error with `?`, or run what may fail in `tx.savepoint()`"
+            );
+            let what = format!("that failed once at `{statement}`");
+            self.expect(&process, &trial, &usual, &what).await;
+        }
+    }
+
+    async fn process(&self) -> Process<Db> {
+        Process::start(&self.inbox.setup, MemoryBroker::new()).await
+    }
+
+    async fn begin(&mut self) -> (Process<Db>, Usual) {
+        let process = self.process().await;
+        let trial = self.trial(&process).await;
+        trial.send(&process.broker);
+        finish(&process, &trial, "that nothing disturbed").await;
+        let change = self.change(&trial).await;
+        assert!(
+            change != 0,
+            "a message was processed, and the effect is still {}\n\
+             help: read a number that every message changes, and give each message an id of its own",
+            trial.effect_before
+        );
+        let steps = process.tripwire.take_steps();
+        (process, Usual { change, steps })
+    }
+
+    async fn trial(&mut self, process: &Process<Db>) -> Trial {
+        let message = (self.message)(self.inbox.numbered.fetch_add(1, Relaxed) + 1);
+        let route = process.route(self.inbox.source.as_deref(), &message);
+        assert!(
+            process.outcome(route, &message).await != Outcome::Processed,
+            "the id of the message {:?} was processed before\nhelp: make it from the number that the closure gets",
+            message.id.as_deref().unwrap_or_default()
+        );
+        process.tripwire.take_steps();
+        Trial {
+            source: route.source.clone(),
+            effect_before: or_panic((self.effect)().await),
+            message,
+        }
+    }
+
+    async fn change(&mut self, trial: &Trial) -> i64 {
+        or_panic((self.effect)().await) - trial.effect_before
+    }
+
+    async fn expect(&mut self, process: &Process<Db>, trial: &Trial, usual: &Usual, what: &str) {
+        finish(process, trial, what).await;
+        let change = self.change(trial).await;
+        assert!(
+            change == usual.change,
+            "a message {what} changed the effect by {change}, and an undisturbed one by {}\n\
+             help: only what goes through `tx` happens once; publish with `tx.publish`, and call services in `Steps`",
+            usual.change
+        );
+    }
+}
+
+impl Trial {
+    fn send(&self, broker: &MemoryBroker) {
+        broker.publish(&self.source, self.message.clone());
+    }
+}
+
+/// Lets time pass until the message is processed.
+async fn finish<Db: InboxDatabase>(process: &Process<Db>, trial: &Trial, what: &str) {
+    let route = process.route(Some(&trial.source), &trial.message);
+    for round in 1..=ROUNDS {
+        let next_due = process.work().await;
+        match (process.outcome(route, &trial.message).await, next_due) {
+            (Outcome::Processed, _) => return,
+            (Outcome::Waiting | Outcome::Failed(_), Some(due)) if round < ROUNDS => {
+                process.advance(due).await
+            }
+            (outcome, _) => panic!("a message {what} was not processed: {outcome:?}"),
+        }
+    }
+}
+
+impl<Db: InboxDatabase, Message, Effect> fmt::Debug for Checks<'_, Db, Message, Effect> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Checks").field(&self.inbox).finish()
+    }
+}

@@ -1,0 +1,143 @@
+//! An application's inbox in a test.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::time::Duration;
+
+use inbox_core::{Envelope, Fate, InboxDatabase, Session, Tables};
+use sqlx::Pool;
+
+use super::message::{Outcome, Published};
+use super::process::{Process, or_panic};
+use super::setup::Setup;
+use crate::brokers::MemoryBroker;
+use crate::configure::InboxBuilder;
+use crate::observe::Monitor;
+
+/// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.
+///
+/// The [guide](crate::guide::testing) has examples.
+///
+/// # Panics
+///
+/// Every method does when the test cannot go on, and says why: the configuration is refused, the database is away, a
+/// table that a handler needs is missing. What a handler makes of a message is an [`Outcome`].
+pub struct TestInbox<'a, Db: InboxDatabase> {
+    // In this order: the process ends before its tables go.
+    process: Process<Db>,
+    pub(super) setup: Setup<'a, Db>,
+    pub(super) source: Option<String>,
+    /// The number of the last message that a check has asked for.
+    pub(super) numbered: AtomicI64,
+}
+
+impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
+    /// Starts an inbox on the database of `pool`, as `configure` sets it up: `|inbox| inbox.register(charge::handler())`.
+    ///
+    /// That may be the function that configures production. Its sources become queues in memory, and its relay sends
+    /// nothing; no broker is connected to. The inbox has tables of its own, which are dropped with it, so it sees nothing
+    /// of what waits in a development database. What handlers commit to your tables stays.
+    pub async fn start(
+        pool: &Pool<Db>,
+        configure: impl Fn(InboxBuilder<Db>) -> InboxBuilder<Db> + Send + Sync + 'a,
+    ) -> Self {
+        let setup = Setup::new(pool.clone(), Box::new(configure));
+        Self {
+            process: Process::start(&setup, MemoryBroker::new()).await,
+            setup,
+            source: None,
+            numbered: AtomicI64::new(0),
+        }
+    }
+
+    /// Says which source the messages come from, from now on. Needed only if handlers of several take their type.
+    pub fn source(&mut self, name: &str) -> &Self {
+        self.source = Some(name.to_owned());
+        self
+    }
+
+    /// Takes a message through the path, also to a stored handler, and returns what became of it.
+    pub async fn deliver(&self, message: Envelope) -> Outcome {
+        self.deliver_all([message]).await.swap_remove(0)
+    }
+
+    /// The same for messages that are there at once, as a batch handler would find them.
+    pub async fn deliver_all(&self, messages: impl IntoIterator<Item = Envelope>) -> Vec<Outcome> {
+        let (process, mut sent) = (&self.process, Vec::new());
+        for message in messages {
+            let route = process.route(self.source.as_deref(), &message);
+            sent.push((process.outcomes(route, &message).await, route, message));
+        }
+        for (_, route, message) in &sent {
+            process.broker.publish(&route.source, message.clone());
+        }
+        process.work().await;
+        let mut outcomes = Vec::new();
+        for (before, route, message) in sent {
+            outcomes.push(match process.outcome(route, &message).await {
+                Outcome::Processed if before.iter().all(|had| *had == Outcome::Processed) => {
+                    Outcome::Duplicate
+                }
+                outcome => outcome,
+            });
+        }
+        outcomes
+    }
+
+    /// What has become of a message that was delivered, by now.
+    pub async fn outcome(&self, message: &Envelope) -> Outcome {
+        let route = self.process.route(self.source.as_deref(), message);
+        self.process.outcome(route, message).await
+    }
+
+    /// Lets `time` pass at once for all that waits. Retries happen as they would, each when its delay is over.
+    ///
+    /// It does that by making the inbox's rows older, so `now()` in your own SQL stays the real time. Nothing is purged,
+    /// and nothing is woken before its time.
+    pub async fn advance(&self, time: Duration) {
+        self.process.advance(time).await;
+    }
+
+    /// Takes from the outbox what a relay would have sent since the last call.
+    pub async fn published(&self) -> Vec<Published> {
+        let (cx, mut published) = (&self.process.cx, Vec::new());
+        let mut session = or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.layout)).await);
+        or_panic(session.begin(&cx.begin).await);
+        while let (round, messages) = or_panic(session.outbox().take(true).await)
+            && !messages.is_empty()
+        {
+            let fates = Vec::from_iter(messages.iter().map(|message| (message.row, Fate::Sent)));
+            or_panic(session.outbox().record(&round, &fates).await);
+            published.extend(messages.into_iter().map(|message| Published {
+                destination: message.destination,
+                envelope: or_panic(message.envelope),
+            }));
+        }
+        or_panic(session.commit().await);
+        session.release().await;
+        published
+    }
+
+    /// The counts of each consumer.
+    #[must_use]
+    pub fn monitor(&self) -> Monitor {
+        self.process.cx.monitor.clone()
+    }
+
+    /// Its tables, to open [`DeadLetters`](crate::dead_letters::DeadLetters) on. What is replayed runs with the next
+    /// [`advance`](Self::advance).
+    #[must_use]
+    pub fn tables(&self) -> Tables {
+        self.setup.tables.get().cloned().unwrap_or_default()
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for TestInbox<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestInbox")
+            .field("tables", &self.setup.prefix)
+            .field("monitor", &self.monitor())
+            .finish_non_exhaustive()
+    }
+}

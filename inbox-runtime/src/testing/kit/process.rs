@@ -1,0 +1,246 @@
+//! One running inbox, on a thread and a runtime of its own: dropping that is all that a crash does.
+
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use inbox_core::{
+    ClaimKey, DeadLetterReason, Envelope, InboxDatabase, Peer, StatementFault, TestRows,
+    with_causes,
+};
+use sqlx::Pool;
+use sqlx::pool::PoolConnection;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tracing::Dispatch;
+use tracing::dispatcher::{set_default, with_default};
+
+use super::message::Outcome;
+use super::setup::{Setup, pool_like, runtime};
+use super::tripwire::Tripwire;
+use crate::brokers::MemoryBroker;
+use crate::inbox::Inbox;
+use crate::model::{Context, Registered, Route, list, takes_type};
+use crate::testing::patience::Patience;
+
+/// For how long handlers may be at work without a break.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The step of SQLite's clock, and the pause between two looks.
+const TICK: Duration = Duration::from_millis(1);
+
+pub(super) struct Process<Db: InboxDatabase> {
+    pub(super) cx: Arc<Context<Db>>,
+    pub(super) broker: MemoryBroker,
+    pub(super) tripwire: Arc<Tripwire>,
+    pub(super) fault: Arc<StatementFault>,
+    routes: Vec<Route<Db>>,
+    /// The test's own, for looking at the tables.
+    pool: Pool<Db>,
+    life: Life,
+}
+
+/// Ends its thread when it is dropped.
+struct Life(CancellationToken, Option<JoinHandle<()>>);
+
+impl Drop for Life {
+    fn drop(&mut self) {
+        self.0.cancel();
+        drop(self.1.take().map(JoinHandle::join));
+    }
+}
+
+impl<Db: InboxDatabase> Process<Db> {
+    pub(super) async fn start(setup: &Setup<'_, Db>, broker: MemoryBroker) -> Self {
+        let (tripwire, fault) = (Arc::<Tripwire>::default(), Arc::<StatementFault>::default());
+        let builder = (setup.configure)(Inbox::builder(pool_like(&setup.pool)));
+        let (builder, tables) = builder.for_test(&setup.prefix, &broker, Arc::clone(&fault));
+        setup.tables.get_or_init(|| tables);
+        let wire = Arc::clone(&tripwire);
+        let builder = builder.on_step(move |step, _| wire.reach(step));
+
+        let (started, start) = oneshot::channel();
+        let running = async move {
+            let mut inbox = match builder.build().await {
+                Ok(inbox) => inbox,
+                Err(error) => return drop(started.send(Err(error))),
+            };
+            // The test says when it is time for what waits, and for the outbox.
+            (inbox.poller, inbox.relay) = (None, None);
+            let routes = inbox.receivers.iter().map(|receiver| &receiver.route);
+            let routes = routes.map(|route| route.with(route.capabilities.clone()));
+            drop(started.send(Ok((Arc::clone(&inbox.cx), Vec::from_iter(routes)))));
+            inbox.run_until(std::future::pending()).await;
+        };
+        let end = CancellationToken::new();
+        let running = end.clone().run_until_cancelled_owned(running.boxed());
+        let log = tracing::dispatcher::get_default(Dispatch::clone);
+        let thread = thread::spawn(move || _ = with_default(&log, || runtime().block_on(running)));
+        let life = Life(end, Some(thread));
+        let (cx, routes) = or_panic(or_panic(start.await));
+        Self {
+            cx,
+            broker,
+            tripwire,
+            fault,
+            routes,
+            pool: setup.pool.clone(),
+            life,
+        }
+    }
+
+    /// What makes it crash, from its own thread: the task gets no further, and all others are dropped.
+    pub(super) fn crash(&self) -> impl FnOnce() + Send + use<Db> {
+        let end = self.life.0.clone();
+        move || {
+            end.cancel();
+            // The dead write no log.
+            std::mem::forget(set_default(&Dispatch::none()));
+            std::panic::resume_unwind(Box::new("a crash"))
+        }
+    }
+
+    /// Ends it, and starts another that finds what this one had in hand.
+    pub(super) async fn restart(self, setup: &Setup<'_, Db>) -> Self {
+        let broker = self.broker.clone();
+        drop(self);
+        broker.crash();
+        let next = Self::start(setup, broker).await;
+        or_panic(
+            next.rows(&mut next.connection().await)
+                .expire_leases()
+                .await,
+        );
+        next
+    }
+
+    /// The source that is named, or else the only one with a handler for the message.
+    pub(super) fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
+        let all = self.routes.iter();
+        let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
+        let fits = |route: &&Route<Db>| match source {
+            Some(source) => route.source == source,
+            None => takers(route, message).next().is_some(),
+        };
+        match (
+            &*Vec::from_iter(all.iter().copied().filter(fits)),
+            all.first(),
+        ) {
+            ([route], _) => route,
+            ([], Some(route)) if source.is_none() => route,
+            _ => panic!(
+                "say which source the message comes from, as in `inbox.source(name).deliver(..)`; they are {}",
+                list(all.iter().map(|route| route.source.as_str()))
+            ),
+        }
+    }
+
+    /// Works off what is due, or until a crash. Returns how long until more is due.
+    pub(super) async fn work(&self) -> Option<Duration> {
+        let (mut patience, backlog) = (Patience::new(PATIENCE), &self.cx.backlog);
+        let conn = &mut self.connection().await;
+        while !self.life.0.is_cancelled() {
+            // The broker first: a message leaves it only when the database has it.
+            let is_delivered = self.broker.until_idle().now_or_never().is_some();
+            let found = or_panic(self.rows(conn).unfinished().await);
+            let health = self.cx.monitor.health();
+            if let Some(fault) = health.fault {
+                panic!("{fault}");
+            }
+            if found.has_stale {
+                backlog.note_stale();
+            }
+            if found.next_due == Some(Duration::ZERO) {
+                backlog
+                    .lanes
+                    .iter()
+                    .for_each(|lane| backlog.note_due(lane.name()));
+            } else if is_delivered && !found.has_leases {
+                return found.next_due;
+            }
+            assert!(
+                patience.is_left(),
+                "the inbox is still at work after {PATIENCE:?}: {health:?}"
+            );
+            tokio::time::sleep(TICK).await;
+        }
+        None
+    }
+
+    /// Lets the time pass, and stops for work wherever some is due.
+    pub(super) async fn advance(&self, mut time: Duration) {
+        loop {
+            let next_due = self.work().await;
+            if time.is_zero() {
+                return;
+            }
+            let step = next_due.map_or(time, |due| time.min(due + TICK));
+            or_panic(self.rows(&mut self.connection().await).age(step).await);
+            time -= step;
+        }
+    }
+
+    /// What the tables say of a message, for each of its consumers.
+    pub(super) async fn outcomes(&self, route: &Route<Db>, message: &Envelope) -> Vec<Outcome> {
+        let mut conn = self.connection().await;
+        let (mut rows, mut outcomes) = (self.rows(&mut conn), Vec::new());
+        let refused = |failure: sqlx::Result<Option<String>>| {
+            or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
+        };
+        for handler in takers(route, message) {
+            let Ok(id) = route.id_of(message, handler.spec.id) else {
+                outcomes.push(refused(
+                    rows.last_dead_letter(DeadLetterReason::InvalidId).await,
+                ));
+                continue;
+            };
+            let key = ClaimKey {
+                consumer: handler.spec.consumer,
+                message_id: id.as_str(),
+            };
+            let state = or_panic(rows.state(key).await);
+            outcomes.push(match (state.dead_letter, state.is_claimed, state.failure) {
+                (Some(failure), ..) => Outcome::DeadLetter(failure),
+                (None, true, _) => Outcome::Processed,
+                (None, false, Some(failure)) => Outcome::Failed(failure),
+                (None, false, None) => Outcome::Waiting,
+            });
+        }
+        let is_ignored = message
+            .type_name()
+            .is_some_and(|name| route.ignored.contains(&*name));
+        if outcomes.is_empty() && !is_ignored {
+            outcomes.push(refused(
+                rows.last_dead_letter(DeadLetterReason::UnknownType).await,
+            ));
+        }
+        outcomes
+    }
+
+    /// The worst of its [`outcomes`](Self::outcomes).
+    pub(super) async fn outcome(&self, route: &Route<Db>, message: &Envelope) -> Outcome {
+        let outcomes = self.outcomes(route, message).await;
+        outcomes.into_iter().max().unwrap_or(Outcome::Ignored)
+    }
+
+    async fn connection(&self) -> PoolConnection<Db> {
+        or_panic(self.pool.acquire().await)
+    }
+
+    fn rows<'c>(&'c self, conn: &'c mut PoolConnection<Db>) -> TestRows<'c, Db> {
+        TestRows::new(&mut **conn, self.cx.layout.statements())
+    }
+}
+
+fn takers<'r, Db: InboxDatabase>(
+    route: &'r Route<Db>,
+    message: &'r Envelope,
+) -> impl Iterator<Item = &'r Arc<Registered<Db>>> {
+    let (handlers, type_name) = (route.handlers.iter(), message.type_name());
+    handlers.filter(move |handler| takes_type(&handler.spec, type_name.as_deref()))
+}
+
+pub(super) fn or_panic<T>(result: Result<T, impl std::error::Error + 'static>) -> T {
+    result.unwrap_or_else(|error| panic!("{}", with_causes(&error)))
+}

@@ -1,0 +1,226 @@
+//! The testing kit tells the truth: it passes handlers that are right, and finds those that are wrong.
+
+use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
+use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::{
+    Attempt, Batch, Envelope, HandlerError, HandlerFn, MessageId, State, Steps, Tx, inbox_handler,
+};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// What happens outside of the transaction.
+type Calls = Arc<Mutex<Vec<String>>>;
+
+async fn panic_of(test: impl Future) -> String {
+    let Err(panic) = AssertUnwindSafe(test).catch_unwind().await else {
+        panic!("the kit found nothing");
+    };
+    *panic.downcast().unwrap()
+}
+
+async fn check_all<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    handler: fn() -> HandlerFn<Db>,
+    calls: &Calls,
+    effect: impl AsyncFn() -> i64,
+) {
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox.register(handler()).state(Arc::clone(calls))
+    })
+    .await;
+    let message = |n| order(&format!("m-{n}"));
+    inbox
+        .checks(message, async || Ok(effect().await))
+        .all()
+        .await;
+}
+
+fn typed(id: &str, message_type: &str) -> Envelope {
+    order(id).message_type(message_type)
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing", on = "Placed")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        if id.as_str() == "bad" {
+            return Err(HandlerError::reject("no such account"));
+        }
+        Db::bill(tx, &order, id.as_str()).await?;
+        tx.publish("charges", id.as_str()).await?;
+        tx.publish("reminders", id.as_str()).delay(60 * MINUTE).await?;
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_production_configuration_runs_without_its_broker_and_leaves_no_table() {
+        let (sandbox, nowhere) = (Db::fresh(2).await, RabbitMq::new("amqp://127.0.0.1:1"));
+        let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+            let inbox = inbox.source("orders", nowhere.queue("orders")).relay(nowhere.publisher());
+            inbox.register(charge::handler()).ignore(["Viewed"])
+        })
+        .await;
+        for (message, expected) in [
+            (typed("m-1", "Placed"), "Processed"),
+            (typed("m-1", "Placed"), "Duplicate"),
+            (typed("m-2", "Viewed"), "Ignored"),
+            (typed("bad", "Placed"), "DeadLetter(\"no such account"),
+            (typed("m-3", "Plcaed"), "only `Placed`; add it to the `on`"),
+            (Envelope::new("{}").id("m-4"), "take only `Placed`; let the producer set the type"),
+            (Envelope::new("{}").message_type("Placed"), "or tell the handler where it is: `id = "),
+        ] {
+            let outcome = format!("{:?}", inbox.deliver(message).await);
+            assert!(outcome.contains(expected), "{expected}: {outcome}");
+        }
+        assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (1, 0));
+
+        for (minutes, expected) in [(0, &["charges"][..]), (50, &[]), (10, &["reminders"])] {
+            inbox.advance(minutes * MINUTE).await;
+            let published = inbox.published().await;
+            assert!(published.iter().all(|one| one.json::<String>() == "m-1"));
+            assert_eq!(Vec::from_iter(published.into_iter().map(|one| one.destination)), expected);
+        }
+        let count = format!("SELECT count(*) FROM {}", inbox.tables().processed_name());
+        assert_eq!(Db::number(&sandbox.pool, &count).await, 1);
+        drop(inbox);
+        let counted = sqlx::raw_sql(sqlx::AssertSqlSafe(count)).execute(&sandbox.pool).await;
+        assert!(counted.is_err(), "the table is still there");
+    }
+
+    #[inbox_handler(
+        consumer = "billing",
+        mode = "stored",
+        order_by = "payload:/account",
+        retry(first = "10m", longest = "10m")
+    )]
+    async fn third_time(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        if id.as_str() == "m-1" && attempt.0 < 3 {
+            return Err(format!("attempt {}", attempt.0).into());
+        }
+        Ok(Db::bill(tx, &order, id.as_str()).await?)
+    }
+
+    #[tokio::test]
+    async fn retries_come_when_the_test_moves_the_clock() {
+        let sandbox = Db::fresh(2).await;
+        let inbox = TestInbox::start(&sandbox.pool, |inbox| inbox.register(third_time::handler())).await;
+        let failed = |attempt| Outcome::Failed(format!("attempt {attempt}"));
+        assert_eq!(inbox.deliver_all([order("m-1"), order("m-2")]).await, [failed(1), Outcome::Waiting]);
+        for (minutes, expected) in [(5, failed(1)), (10, failed(2)), (60, Outcome::Processed)] {
+            inbox.advance(minutes * MINUTE).await;
+            assert_eq!(inbox.outcome(&order("m-1")).await, expected);
+        }
+        assert_eq!(sandbox.ledger_total().await, 2);
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    pub(super) async fn inline(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await?;
+        let mut optional = tx.savepoint().await?;
+        _ = sqlx::query("SELECT 1").execute(&mut *optional).await;
+        optional.release().await
+    }
+
+    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
+    async fn stored(order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(calls): State<Calls>) -> sqlx::Result<()> {
+        steps.run("call", async |key| {
+            calls.lock().unwrap().push(key);
+            Ok::<_, sqlx::Error>(())
+        })
+        .await?;
+        Db::bill(&mut *steps.begin().await, &order, id.as_str()).await
+    }
+
+    #[tokio::test]
+    async fn handlers_that_are_right_pass() {
+        let calls = Calls::default();
+        let sandbox = Db::fresh(2).await;
+        check_all(&sandbox, inline::handler, &calls, async || sandbox.balance("acc-1").await).await;
+        let sandbox = Db::fresh(2).await;
+        check_all(&sandbox, stored::handler, &calls, async || sandbox.ledger_total().await).await;
+        let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
+        assert_eq!(BTreeSet::from_iter(&*calls).len(), usize::try_from(rows).unwrap());
+        assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its answer");
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    async fn swallows(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await?;
+        _ = sqlx::query("UPDATE accounts SET balance = 7").execute(&mut *tx).await;
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_swallowed_error_is_found_with_its_statement() {
+        let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
+        let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || sandbox.ledger_total().await)).await;
+        assert!(found.contains("returned Ok although this had failed: UPDATE accounts SET balance = 7"), "{found}");
+    }
+}
+
+// What follows is the same on every database.
+
+#[inbox_handler(consumer = "mail")]
+async fn mails(
+    _: OrderPlaced,
+    _tx: &mut Tx<sqlx::Postgres>,
+    State(calls): State<Calls>,
+) -> sqlx::Result<()> {
+    calls.lock().unwrap().push("a mail".to_owned());
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_effect_past_the_transaction_is_found_by_a_crash() {
+    let (sandbox, calls) = (sqlx::Postgres::fresh(2).await, Calls::default());
+    let sent = async || i64::try_from(calls.lock().unwrap().len()).unwrap();
+    let found = panic_of(check_all(&sandbox, mails::handler, &calls, sent)).await;
+    assert!(
+        found.contains("crashed at `Step::AfterHandler` changed the effect by 2"),
+        "{found}"
+    );
+    let found = panic_of(check_all(&sandbox, mails::handler, &calls, async || 0)).await;
+    assert!(found.contains("the effect is still 0"), "{found}");
+}
+
+#[inbox_handler(consumer = "mail", from = "orders", batch(max = 3, linger = "10s"))]
+async fn digest(orders: Batch<OrderPlaced>, tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    tx.publish("digests", &orders.len()).await.map(drop)
+}
+
+#[inbox_handler(consumer = "refunds", from = "refunds")]
+async fn unmigrated(_: OrderPlaced, tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    sqlx::query("DELETE FROM refunds")
+        .execute(&mut *tx)
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn a_source_is_asked_for_and_a_missing_table_is_named() {
+    let sandbox = sqlx::Postgres::fresh(2).await;
+    let mut inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox
+            .register(digest::handler())
+            .register(unmigrated::handler())
+    })
+    .await;
+    let found = panic_of(inbox.deliver(order("m-1"))).await;
+    assert!(found.contains("they are `orders`, `refunds`"), "{found}");
+    inbox
+        .source("orders")
+        .deliver_all(["m-1", "m-2", "m-3"].map(order))
+        .await;
+    assert_eq!(inbox.published().await[0].json::<usize>(), 3);
+    let found = panic_of(inbox.source("refunds").deliver(order("m-1"))).await;
+    assert!(
+        found.contains(r#"relation "refunds" does not exist"#),
+        "{found}"
+    );
+}
