@@ -1,13 +1,13 @@
 //! Exactly-once processing of at-least-once messages: a message that a broker delivers any number of times
 //! changes the database once, and is acknowledged only when that change is durable.
 //!
-//! The [`guide`] leads from a first handler to production. In short: annotate an async function, register it, run.
+//! Annotate an async function, register it, run. The [`guide`] has [a whole service](guide::getting_started) to copy.
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
 //! # mod example {
-//! use inbox_runtime::brokers::RabbitMq;
-//! use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
+//! use inbox_runtime::brokers::{QueueKind, RabbitMq};
+//! use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler, shutdown_signal};
 //! use sqlx::{PgPool, Postgres};
 //!
 //! #[derive(serde::Deserialize)]
@@ -22,11 +22,9 @@
 //!     Ok(())
 //! }
 //!
-//! # async fn shutdown_signal() {}
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let pool = PgPool::connect("postgres://localhost/app").await?;
+//! # async fn run(pool: PgPool) -> Result<(), Box<dyn std::error::Error>> {
 //! Inbox::builder(pool)
-//!     .source("orders", RabbitMq::new("amqp://localhost").queue("orders"))
+//!     .source("orders", RabbitMq::new("amqp://localhost").queue("orders").declare(QueueKind::Quorum))
 //!     .register(charge::handler())
 //!     .migrate_on_start()
 //!     .build().await?
@@ -34,6 +32,37 @@
 //! # Ok(()) }
 //! # }
 //! ```
+//!
+//! # The twenty names that an application needs
+//!
+//! | to write a handler | |
+//! |---|---|
+//! | [`#[inbox_handler]`](macro@inbox_handler) | Makes a handler of an async function. |
+//! | [`Tx`] | Its transaction, in which the message's id is recorded already. |
+//! | [`HandlerError`] | What `?` makes of any error; it can also ask for a delay, or reject the message. |
+//! | [`State`] | A parameter with a value that you gave to the builder, such as a client. |
+//! | [`MessageId`] | A parameter with the id that the producer gave the message. |
+//! | [`Attempt`] | A parameter that says how often the message was tried. |
+//! | [`IdempotencyKey`] | A parameter with a key for other services that is the same for every attempt. |
+//! | [`Batch`] | In place of the message: many of them, for one call. |
+//! | [`Steps`] | In place of the transaction: calls to other services, whose answers are remembered. |
+//!
+//! | to run it | |
+//! |---|---|
+//! | [`Inbox`] | Receives messages and runs the handlers, until it is told to stop. |
+//! | [`InboxBuilder`] | Takes sources, handlers and settings, and reports all that is wrong with them at once. |
+//! | [`brokers`] | Makes the sources and publishers: RabbitMQ, Kafka, NATS, SQS, Redis, webhooks. |
+//! | [`migrate`] | Creates or upgrades the inbox's tables. |
+//! | [`shutdown_signal`] | Waits for Ctrl-C or SIGTERM. |
+//! | [`LOG_FILTER`] | Shows the inbox's log without the noise of the clients below it. |
+//!
+//! | to send, test and look after it | |
+//! |---|---|
+//! | [`Envelope`] | A message with its id, type and headers, as a producer sends it. |
+//! | [`Publish`] | Lets any transaction of sqlx publish through the outbox, as [`Tx::publish`] does. |
+//! | [`TestInbox`](testing::TestInbox) | Runs your handlers in a test, with duplicates, crashes and a clock that you move. |
+//! | [`Monitor`] | Counts outcomes, and says whether the inbox is ready or needs attention. |
+//! | [`DeadLetters`](dead_letters::DeadLetters) | Lists, replays and discards the messages that were given up. |
 //!
 //! # What is promised, and what is not
 //!
@@ -61,7 +90,7 @@
 //! | `sqs` | no | [`brokers::Sqs`]; HTTP and encryption come with your client |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
 //! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
-//! | `testing` | no | [`testing`]: stop or observe the path at each numbered step |
+//! | `testing` | no | [`testing`]: a kit for the tests of your handlers |
 //! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -83,8 +112,8 @@ mod wait;
 
 pub use configure::{BuildError, InboxBuilder};
 pub use inbox::{Inbox, Stopped};
-pub use model::{RelayPolicy, RetryPolicy};
-pub use observe::{Condition, Counts, Health, LOG_FILTER, Monitor, RelayStatus};
+pub use model::RetryPolicy;
+pub use observe::{LOG_FILTER, Monitor};
 pub use operate::{
     OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, outbox, stored,
 };
@@ -92,18 +121,43 @@ pub use signal::shutdown_signal;
 
 #[doc(hidden)]
 pub use inbox_core::__private;
-#[doc(no_inline)]
+#[doc(inline)]
 pub use inbox_core::{
-    Answer, Assignment, Attempt, Batch, BatchLimits, Batched, BoxError, CAUSATION_ID, CallError,
-    Capabilities, ConsumerName, DecodeError, Deliveries, Delivery, Envelope, ExtractError,
-    FromBatch, FromDelivery, Handler, HandlerError, HandlerFn, HandlerFuture, HandlerOn,
-    HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Headers, IdFrom, IdSource,
-    IdempotencyKey, InboxDatabase, Incoming, InvalidTime, Isolation, Learned, Message, MessageId,
-    Messages, MigrationError, Mode, Needs, NotBefore, OnDeadLetter, OrderBy, Peer, Publish,
-    PublishError, Publisher, Publishing, Reply, Requirements, Reservation, RetryDelays,
-    SameDatabase, Savepoint, Settle, SettleError, SettleToken, SharedState, SingleMessage, Source,
-    SourceError, State, StateMap, Steps, StepsTx, Tables, Tx, UnreadablePayload, Verdict,
+    Answer, Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey,
+    InboxDatabase, MessageId, MigrationError, Publish, State, Steps, Tables, Tx,
 };
+
+/// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and prove it with
+/// [`testing::conformance`]. An application needs none of this.
+pub mod adapter {
+    #[doc(inline)]
+    pub use inbox_core::{
+        Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, Peer, Reply, Reservation,
+        Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    };
+}
+
+/// What lies beneath the attribute: for a decoder ([`handler::Message`]), an extractor
+/// ([`handler::FromDelivery`]) or a whole [`handler::Handler`] of your own.
+pub mod handler {
+    #[doc(inline)]
+    pub use inbox_core::{
+        BatchLimits, Batched, CallError, ConsumerName, DecodeError, ExtractError, FromBatch,
+        FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
+        HandlerSteps, HandlerTx, IdFrom, Incoming, InvalidTime, Isolation, Message, Messages, Mode,
+        NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint,
+        SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
+    };
+}
+
+/// What a [`Monitor`] answers.
+pub mod monitor {
+    pub use crate::observe::{Condition, Counts, Health, RelayStatus};
+}
+
+// The attribute's page is shared with the core, which has these at its root.
+#[cfg(doc)]
+use handler::{Batched, FromBatch, FromDelivery, HandlerFn, Message};
 
 #[doc(inline)]
 #[doc = include_str!("../docs/inbox_handler.md")]

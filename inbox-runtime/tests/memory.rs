@@ -5,12 +5,12 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker, MemorySource};
-use inbox_runtime::testing::Patience;
-use inbox_runtime::{
-    Assignment, Capabilities, Delivery, Envelope, Publisher, SettleError, SettleToken, Source,
-    Verdict,
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Delivery, SettleError, SettleToken, Source, Verdict,
 };
+use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker, MemorySource, Publisher};
+use inbox_runtime::testing::Patience;
 use tokio::time::{Instant, timeout};
 
 const QUEUE: &str = "orders";

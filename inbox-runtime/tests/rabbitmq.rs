@@ -10,12 +10,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::IdProblem;
-use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
-use inbox_runtime::testing::Patience;
-use inbox_runtime::{
-    Assignment, Delivery, Envelope, PublishError, Publisher, SettleError, SettleToken, Source,
-    SourceError, Verdict,
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::{
+    Assignment, Delivery, SettleError, SettleToken, Source, SourceError, Verdict,
 };
+use inbox_runtime::brokers::{
+    Declaration, ExchangeKind, PublishError, Publisher, QueueKind, RabbitMq, RabbitMqSource,
+};
+use inbox_runtime::testing::Patience;
 use lapin::options::{
     BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
@@ -481,10 +483,11 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
     let properties = BasicProperties::default().with_headers(headers);
     server.publish(&queue, b"{}", properties).await;
     let delivery = next(&mut assignment).await;
-    let problem =
-        delivery
-            .envelope
-            .identify(inbox_runtime::IdFrom::MessageId, &source.id_sources(), None);
+    let problem = delivery.envelope.identify(
+        inbox_runtime::handler::IdFrom::MessageId,
+        &source.id_sources(),
+        None,
+    );
     assert!(
         matches!(&problem, Err(IdProblem::Missing { looked_at }) if looked_at.contains("x-event-id")),
         "{problem:?}"
@@ -513,9 +516,11 @@ async fn no_message_is_too_odd_to_be_delivered() {
     server.publish_ids(&queue, &["ordinary"]).await;
 
     let odd = next(&mut assignment).await;
-    let problem =
-        odd.envelope
-            .identify(inbox_runtime::IdFrom::MessageId, &source.id_sources(), None);
+    let problem = odd.envelope.identify(
+        inbox_runtime::handler::IdFrom::MessageId,
+        &source.id_sources(),
+        None,
+    );
     assert!(
         matches!(problem, Err(IdProblem::Invalid { .. })),
         "{problem:?}"

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Envelope, HandlerError, PublishError, Publisher};
+use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
+use inbox_runtime::{Envelope, HandlerError};
 use serde::{Deserialize, Serialize};
 
 /// Each thing that can go wrong does so every so many times.

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker};
-use inbox_runtime::{Envelope, Verdict};
 
 use crate::QUEUE;
 use crate::orders::{Ledger, Orders};

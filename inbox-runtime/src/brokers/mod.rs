@@ -11,8 +11,8 @@
 //! | `Sqs` | `sqs` | Amazon SQS, standard and FIFO queues, also behind SNS |
 //! | `webhooks::Webhook` | `webhooks` | HTTP requests: webhooks, and idempotent endpoints of your own API |
 //!
-//! An adapter implements [`Source`](inbox_core::Source), [`Deliveries`](inbox_core::Deliveries) and
-//! [`Settle`](inbox_core::Settle); the rest of the runtime knows nothing else of it.
+//! Each broker makes sources, and a [`Publisher`] for [producers](crate::guide::producers) and the relay. To write an
+//! adapter of your own, see [`adapter`](crate::adapter).
 
 // Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
 // `docs/adapters.md` to add one.
@@ -53,6 +53,8 @@ pub use cron::{Cron, Tick};
     feature = "redis"
 ))]
 pub use endpoint::Endpoint;
+#[doc(inline)]
+pub use inbox_core::{IdSource, PublishError, Publisher};
 #[cfg(feature = "kafka")]
 #[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
 pub use kafka::{Kafka, KafkaPublisher, KafkaSource};

@@ -284,7 +284,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// [`redelivery_window`](Self::redelivery_window) states. Counted failures that nothing needs any more go after
     /// the same time. Never removed are dead letters, messages that wait in the database, and claims of either.
     ///
-    /// [`Capabilities::redelivery_window`]: crate::Capabilities::redelivery_window
+    /// [`Capabilities::redelivery_window`]: crate::adapter::Capabilities::redelivery_window
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.config.settings.retention = retention;
         self
@@ -337,7 +337,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// A refusal is a message that has no handler or no id, cannot be decoded, is rejected, has used up its attempts,
     /// or keeps meeting a schema that does not fit. During a pause such messages stay unacked, and when they have
     /// filled the [prefetch](Self::prefetch), the source delivers no more. One of them is tried each second, and any
-    /// success ends the pause. It is logged as an error and shown in [`Health`](crate::Health).
+    /// success ends the pause. It is logged as an error and shown in [`Health`](crate::monitor::Health).
     pub const fn pause_after(mut self, messages: u32) -> Self {
         self.config.settings.pause_after = messages;
         self

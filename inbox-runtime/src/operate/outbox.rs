@@ -21,13 +21,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+#[doc(inline)]
+pub use inbox_core::{CAUSATION_ID, OutboxEntry, OutboxSize, OutboxState, Publishing};
 use inbox_core::{Envelope, InboxDatabase, OutboxRows, Tables};
-pub use inbox_core::{OutboxEntry, OutboxSize, OutboxState};
 use sqlx::Pool;
 
 use super::access::{Access, check_name, commit, limited};
 use super::error::{OperatorError, Subject};
 use crate::connection::STATEMENT_LIMIT;
+pub use crate::model::RelayPolicy;
 
 /// How many dead letters one transaction retries.
 const AT_ONCE: u32 = 1000;

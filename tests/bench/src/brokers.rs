@@ -13,10 +13,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use inbox_runtime::{
-    Assignment, Capabilities, Envelope, IdSource, Learned, Needs, Publisher, Reply, Settle,
-    SettleError, SettleToken, Source, SourceError, Verdict,
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Learned, Needs, Reply, Settle, SettleError, SettleToken, Source,
+    SourceError, Verdict,
 };
+use inbox_runtime::brokers::{IdSource, Publisher};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

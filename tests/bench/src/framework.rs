@@ -3,10 +3,9 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use inbox_runtime::adapter::{Source, Verdict};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Batch, HandlerError, Inbox, InboxBuilder, MessageId, Source, Tx, Verdict, inbox_handler,
-};
+use inbox_runtime::{Batch, HandlerError, Inbox, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
 use tokio::sync::oneshot;
 

@@ -5,10 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_runtime::{
-    Assignment, Capabilities, Deliveries, Delivery, Envelope, IdSource, Settle, SettleError,
-    SettleToken, Source, SourceError, Verdict,
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source,
+    SourceError, Verdict,
 };
+use inbox_runtime::brokers::IdSource;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::Result;

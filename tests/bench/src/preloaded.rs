@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
-use inbox_runtime::{
-    Assignment, Capabilities, Deliveries, Delivery, IdSource, Settle, SettleError, SettleToken,
-    Source, SourceError, Verdict,
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source,
+    SourceError, Verdict,
 };
+use inbox_runtime::brokers::IdSource;
 use tokio::sync::Notify;
 
 use crate::workload::Work;

@@ -7,10 +7,10 @@ use std::ops::RangeInclusive;
 use std::slice;
 use std::time::Duration;
 
-use inbox_runtime::{
-    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, InboxBuilder, InboxDatabase,
-    Incoming, Requirements, Tx,
+use inbox_runtime::handler::{
+    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Incoming, Requirements,
 };
+use inbox_runtime::{InboxBuilder, InboxDatabase, Tx};
 
 /// How many messages may share a transaction.
 const SHARING: usize = 16;

@@ -2,8 +2,7 @@
 
 use std::net::SocketAddr;
 
-use inbox_runtime::Publisher as _;
-use inbox_runtime::brokers::{Redis, RedisSource};
+use inbox_runtime::brokers::{Publisher as _, Redis, RedisSource};
 use redis::streams::{StreamInfoGroupsReply, StreamPendingCountReply};
 use redis::{AsyncConnectionConfig, Client, FromRedisValue, Value};
 

@@ -5,10 +5,11 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Handler, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, RetryPolicy, Tx,
-    Verdict,
+    HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, RetryPolicy, Tx,
 };
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_runtime::Verdict;
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Patience;
 use tokio::task::block_in_place;

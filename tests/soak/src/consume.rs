@@ -14,11 +14,12 @@ use inbox_guarantees::child::{die, say};
 use inbox_guarantees::clock::SettableClock as _;
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, bill, on_each_database, sqlite_pool};
+use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
 use inbox_runtime::{
     Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
-    RetryPolicy, Source, State, Tx, inbox_handler,
+    RetryPolicy, State, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::{MySql, Postgres, Row as _};

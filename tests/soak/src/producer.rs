@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use inbox_runtime::Publisher as _;
-use inbox_runtime::brokers::{RabbitMq, RabbitMqPublisher};
+use inbox_runtime::brokers::{Publisher as _, RabbitMq, RabbitMqPublisher};
 use inbox_runtime::testing::Patience;
 use tokio::time::Instant;
 

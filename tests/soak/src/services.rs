@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, on_each_database, with_placeholders};
 use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::outbox::CAUSATION_ID;
 use inbox_runtime::{
-    CAUSATION_ID, Envelope, HandlerError, IdempotencyKey, InboxBuilder, InboxDatabase, MessageId,
-    Publish as _, Steps, Tx, inbox_handler,
+    Envelope, HandlerError, IdempotencyKey, InboxBuilder, InboxDatabase, MessageId, Publish as _,
+    Steps, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,7 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome};
-use inbox_runtime::{Inbox, StateMap, Tx, inbox_handler};
+use inbox_runtime::handler::StateMap;
+use inbox_runtime::{Inbox, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 
 #[inbox_handler(consumer = "billing")]

@@ -1,7 +1,8 @@
 //! What the example needs of a broker.
 
 use async_trait::async_trait;
-use inbox_runtime::{InboxBuilder, Source};
+use inbox_runtime::InboxBuilder;
+use inbox_runtime::adapter::Source;
 use sqlx::Postgres;
 
 /// The queues, topics or subjects of this example. They are the names of its sources too.

@@ -12,7 +12,8 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
-use inbox_runtime::{BoxError, Envelope, PublishError, Publisher};
+use inbox_runtime::brokers::{PublishError, Publisher};
+use inbox_runtime::{BoxError, Envelope};
 use sha2::Sha256;
 use tokio::net::TcpListener;
 

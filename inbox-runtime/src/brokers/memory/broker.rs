@@ -31,7 +31,8 @@ use crate::brokers::common::{Unpublished, lock};
 /// ```
 /// use std::num::NonZeroUsize;
 /// use inbox_runtime::brokers::{LostAck, MemoryBroker};
-/// use inbox_runtime::{Envelope, Source, Verdict};
+/// use inbox_runtime::adapter::{Source, Verdict};
+/// use inbox_runtime::Envelope;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -19,10 +19,9 @@
 //!
 //! use async_trait::async_trait;
 //! use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run, suite};
-//! use inbox_runtime::{
-//!     Assignment, BoxError, Capabilities, Deliveries, Delivery, Envelope, IdSource, Settle,
-//!     SettleError, SettleToken, Source, SourceError, Verdict,
-//! };
+//! use inbox_runtime::adapter::{Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source, SourceError, Verdict};
+//! use inbox_runtime::brokers::IdSource;
+//! use inbox_runtime::{BoxError, Envelope};
 //! use tokio::sync::watch;
 //!
 //! /// The broker.

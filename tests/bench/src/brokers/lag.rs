@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_runtime::Publisher as _;
+use inbox_runtime::brokers::Publisher as _;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

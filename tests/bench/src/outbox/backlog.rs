@@ -1,6 +1,7 @@
 //! A relay that works off a backlog, beside a publisher that has its messages in memory.
 
-use inbox_runtime::{Inbox, Publish as _, Publisher as _};
+use inbox_runtime::brokers::Publisher as _;
+use inbox_runtime::{Inbox, Publish as _};
 
 use super::handlers::sent;
 use crate::brokers::{Broker as _, RabbitMq};

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, Monitor, Publisher, State, Tx, inbox_handler,
-};
+use inbox_runtime::brokers::Publisher;
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Monitor, State, Tx, inbox_handler};
 use sqlx::{Executor as _, PgPool, Postgres};
 
 use crate::brokers::{Broker as _, RabbitMq};

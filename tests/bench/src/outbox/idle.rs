@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use inbox_runtime::brokers::Publisher as _;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Inbox, Publish as _, Publisher as _};
+use inbox_runtime::{Inbox, Publish as _};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::oneshot;
 

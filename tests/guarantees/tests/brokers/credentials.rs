@@ -14,8 +14,9 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, environment, eventually, mysql_pool, order,
     unique,
 };
+use inbox_runtime::adapter::Needs;
 use inbox_runtime::brokers::{Endpoint, Kafka, MemoryBroker, Nats, QueueKind, RabbitMq, Redis};
-use inbox_runtime::{HandlerError, Inbox, Needs, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::{MySql, Sqlite};
 use tokio::sync::watch;

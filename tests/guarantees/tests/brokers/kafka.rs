@@ -17,10 +17,10 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, unique,
 };
-use inbox_runtime::brokers::{Kafka, KafkaSource};
+use inbox_runtime::adapter::Verdict;
+use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, PublishError, State, Tx, Verdict,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
 };
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};

@@ -14,11 +14,12 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, unique, workers,
 };
-use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
+use inbox_runtime::adapter::Verdict;
+use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
 use inbox_runtime::testing::{Patience, Step};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, PublishError, RetryPolicy,
-    State, Tx, Verdict, inbox_handler,
+    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;

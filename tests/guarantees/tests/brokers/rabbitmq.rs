@@ -12,9 +12,10 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database, order, workers,
 };
 use inbox_runtime::brokers::{QueueKind, RabbitMqSource};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Attempt, Envelope, Handler, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State,
-    Tx, inbox_handler,
+    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use lapin::types::AMQPValue;
 use sqlx::pool::PoolOptions;

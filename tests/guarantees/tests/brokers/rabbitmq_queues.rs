@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Assignment, Delivery, Source as _};
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
 use inbox_guarantees::{EventLog, TestDatabase, environment, eventually, order, unique};
-use inbox_runtime::Verdict;
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
 use lapin::BasicProperties;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};

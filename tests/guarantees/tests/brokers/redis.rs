@@ -8,9 +8,9 @@ use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
 use inbox_guarantees::{EventLog, Running, TestDatabase, eventually, order};
-use inbox_runtime::brokers::{Redis, RedisSource};
+use inbox_runtime::adapter::{Assignment, Delivery, Source, Verdict};
+use inbox_runtime::brokers::{Publisher, Redis, RedisSource};
 use inbox_runtime::testing::Patience;
-use inbox_runtime::{Assignment, Delivery, Publisher, Source, Verdict};
 use redis::streams::StreamInfoConsumersReply;
 use sqlx::Sqlite;
 

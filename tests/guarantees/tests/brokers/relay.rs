@@ -4,10 +4,9 @@
 use inbox_guarantees::{
     Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
 };
-use inbox_runtime::brokers::{Nats, QueueKind, RabbitMq, Redis, Sqs};
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, Publish as _, Publisher, Source, Tx, inbox_handler,
-};
+use inbox_runtime::adapter::Source;
+use inbox_runtime::brokers::{Nats, Publisher, QueueKind, RabbitMq, Redis, Sqs};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Publish as _, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::Sqlite;
 

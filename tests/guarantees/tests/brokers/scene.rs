@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, Running, Sandbox, bill, eventually};
+use inbox_runtime::adapter::Source;
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
-    Condition, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Source, Tx,
-    inbox_handler,
+    HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;

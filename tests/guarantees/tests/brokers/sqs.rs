@@ -13,11 +13,9 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment, eventually, http, order,
     unique,
 };
-use inbox_runtime::brokers::{Sqs, SqsSource};
-use inbox_runtime::{
-    Assignment, Envelope, HandlerError, Inbox, MessageId, Needs, PublishError, Publisher as _,
-    SettleToken, Source, State, Tx, Verdict, inbox_handler,
-};
+use inbox_runtime::adapter::{Assignment, Needs, SettleToken, Source, Verdict};
+use inbox_runtime::brokers::{PublishError, Publisher as _, Sqs, SqsSource};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;

@@ -8,7 +8,7 @@ use inbox_core::Source;
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::nats::{TestStream, nanoseconds};
 use inbox_guarantees::{TestDatabase, environment, eventually, order};
-use inbox_runtime::Verdict;
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::{Kafka, Nats, RabbitMq};
 use serde_json::json;
 use sqlx::Sqlite;

@@ -12,9 +12,10 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::{Handler, HandlerFuture, HandlerSpec, Incoming, Requirements};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, Handler, HandlerError, HandlerFuture, HandlerSpec, Inbox,
-    InboxBuilder, Incoming, MessageId, Requirements, RetryPolicy, Tx, inbox_handler,
+    Attempt, Batch, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, Tx,
+    inbox_handler,
 };
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};

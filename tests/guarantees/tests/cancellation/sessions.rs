@@ -13,7 +13,8 @@ use inbox_core::{
 };
 use inbox_guarantees::tap::{From, Listener, Tap};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order};
-use inbox_runtime::{Envelope, InboxDatabase, Isolation, MessageId, Tables};
+use inbox_runtime::handler::Isolation;
+use inbox_runtime::{Envelope, InboxDatabase, MessageId, Tables};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 use crate::assertions::{assert_consistent, assert_each_once};

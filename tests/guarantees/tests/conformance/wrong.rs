@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
-use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run};
-use inbox_runtime::{
-    Assignment, BoxError, Capabilities, Deliveries, Delivery, Envelope, Headers, IdSource, Reply,
-    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Deliveries, Delivery, Reply, Settle, SettleError, SettleToken,
+    Source, SourceError, Verdict,
 };
+use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
+use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run};
+use inbox_runtime::{BoxError, Envelope, Headers};
 
 use crate::faults::{FAULT, Fault};
 use crate::webhooks::Webhooks;

@@ -11,9 +11,10 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Step as PathStep;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, Verdict, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgPool, Postgres, Sqlite};
 

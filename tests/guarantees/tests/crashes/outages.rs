@@ -16,8 +16,9 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::brokers::{MemoryBroker, QueueKind};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Attempt, Handler, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
 

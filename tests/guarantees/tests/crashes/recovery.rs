@@ -11,9 +11,9 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database, order, workers,
 };
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::{
-    Condition, Handler, HandlerError, Inbox, MessageId, Monitor, Tx, inbox_handler,
-};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::monitor::Condition;
+use inbox_runtime::{HandlerError, Inbox, MessageId, Monitor, Tx, inbox_handler};
 use sqlx::Pool;
 use tokio::sync::Barrier;
 

@@ -10,8 +10,9 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
     workers,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, Verdict, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 
 /// How long a handler takes, and how many have started.
 #[derive(Clone)]

@@ -12,11 +12,11 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_server, order,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::testing::Patience;
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, State, Tx, Verdict,
-    inbox_handler,
+    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres};

@@ -11,8 +11,9 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Answer, Handler, HandlerError, Headers, Inbox, MessageId, Monitor, State, Tx, inbox_handler,
+    Answer, HandlerError, Headers, Inbox, MessageId, Monitor, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;

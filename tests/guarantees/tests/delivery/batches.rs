@@ -8,10 +8,12 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order, workers,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Batch, Envelope, Handler, HandlerError, Inbox, InboxBuilder, InboxDatabase, RetryPolicy, State,
-    Tx, Verdict, inbox_handler,
+    Batch, Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres, QueryBuilder, Sqlite};
 

@@ -9,11 +9,12 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters, Replay};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, Handler, HandlerError, Inbox, InboxBuilder, MessageId, State, Tables, Tx, Verdict,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tables, Tx, inbox_handler,
 };
 
 /// Another message under the id of an order.

@@ -8,10 +8,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Step as PathStep;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, Verdict, inbox_handler,
+    Envelope, HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 
 /// Which handler got which message, in order.

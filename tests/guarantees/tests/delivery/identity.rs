@@ -7,10 +7,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, unique,
 };
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, Handler, HandlerError, IdSource, IdempotencyKey, Inbox, InboxBuilder, MessageId,
-    RetryPolicy, State, Tx, inbox_handler,
+    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use sqlx::Pool;
 

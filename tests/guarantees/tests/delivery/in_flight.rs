@@ -9,10 +9,9 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
     with_placeholders, workers,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, Verdict, inbox_handler,
-};
+use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
 struct Entered(Arc<AtomicU32>);

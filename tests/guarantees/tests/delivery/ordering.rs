@@ -11,9 +11,10 @@ use inbox_guarantees::{
     workers,
 };
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, Handler, HandlerError, Headers, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy,
-    State, Tx, inbox_handler,
+    Envelope, HandlerError, Headers, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State,
+    Tx, inbox_handler,
 };
 use sqlx::{MySql, Postgres, Sqlite};
 

@@ -6,11 +6,12 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Capabilities, Envelope, Handler, HandlerError, Inbox, MessageId, RetryPolicy, Tables, Tx,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, MessageId, RetryPolicy, Tables, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 

@@ -9,8 +9,9 @@ use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
     unique,
 };
+use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::Step as PathStep;
-use inbox_runtime::{Handler, HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
 /// As many messages as come to lie before the worker.
 const MANY: usize = 120;

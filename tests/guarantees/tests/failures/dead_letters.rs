@@ -8,10 +8,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, with_placeholders,
 };
+use inbox_runtime::adapter::Verdict;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, RetryPolicy, State, Tx,
-    Verdict, inbox_handler,
+    inbox_handler,
 };
 use sqlx::Pool;
 

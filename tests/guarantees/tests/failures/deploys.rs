@@ -5,11 +5,10 @@ use std::time::Duration;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
+use inbox_runtime::adapter::{Capabilities, Verdict};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Capabilities, Envelope, Handler, HandlerError, Inbox, MessageId, Monitor, Tx, Verdict,
-    inbox_handler,
-};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Monitor, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 const ALL: usize = 40;

@@ -8,9 +8,9 @@ use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::{
-    Handler, HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, Verdict, inbox_handler,
-};
+use inbox_runtime::adapter::Verdict;
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 on_each_database! {
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]

@@ -13,12 +13,15 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order, workers,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::{Patience, Step as PathStep};
 use inbox_runtime::{
-    Capabilities, Condition, Envelope, Handler, HandlerError, Inbox, InboxBuilder, MessageId,
-    Monitor, RetryPolicy, State, Tables, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tables,
+    Tx, inbox_handler,
 };
 
 fn other(id: &str, amount: u32) -> Envelope {

@@ -11,11 +11,12 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order, wait_for, workers,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::Step as PathStep;
 use inbox_runtime::{
-    Capabilities, Handler, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
+    HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 
 /// A broker without delays: what fails is parked at once.

@@ -8,10 +8,10 @@ use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
+use inbox_runtime::adapter::{Capabilities, Verdict};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, Verdict,
-    inbox_handler,
+    HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
 

@@ -31,7 +31,7 @@ on_each_database! {
 
     impl Billing for Db {
         async fn inbox(pool: Pool<Self>, broker: &MemoryBroker) -> Inbox<Self> {
-            let without_delays = inbox_runtime::Capabilities::new();
+            let without_delays = inbox_runtime::adapter::Capabilities::new();
             Inbox::builder(pool)
                 .source("orders", broker.queue("orders").behave_as(without_delays))
                 .register(charge::handler())

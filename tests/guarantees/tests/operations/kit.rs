@@ -8,9 +8,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
 use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::{Outcome, TestInbox};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, HandlerFn, MessageId, State, Steps, Tx, inbox_handler,
+    Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, Tx, inbox_handler,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);

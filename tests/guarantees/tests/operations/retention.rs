@@ -8,10 +8,9 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database, order, unique,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    BuildError, Capabilities, HandlerError, Inbox, MessageId, PurgePolicy, Tx, inbox_handler,
-};
+use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Tx, inbox_handler};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);

@@ -12,11 +12,13 @@ use inbox_guarantees::{
     DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, eventually,
     on_each_database, order,
 };
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
+use inbox_runtime::handler::{Handler, HandlerSpec, IdFrom, Incoming, Requirements};
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
-    BuildError, Capabilities, Condition, Handler, HandlerError, HandlerSpec, IdFrom, IdSource,
-    Inbox, InboxDatabase, Incoming, MessageId, Requirements, RetryPolicy, State, Tx, inbox_handler,
-    migrate,
+    BuildError, HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx,
+    inbox_handler, migrate,
 };
 use sqlx::Pool;
 use sqlx::migrate::{Migration, MigrationType, Migrator};

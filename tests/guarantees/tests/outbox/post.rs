@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use inbox_guarantees::eventually;
-use inbox_runtime::{Envelope, PublishError, Publisher};
+use inbox_runtime::Envelope;
+use inbox_runtime::brokers::{PublishError, Publisher};
 use tokio::sync::watch;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

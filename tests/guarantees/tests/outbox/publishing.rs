@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, all_acked, bill, on_each_database, order};
+use inbox_runtime::brokers::PublishError;
+use inbox_runtime::outbox::CAUSATION_ID;
 use inbox_runtime::{
-    Attempt, Batch, CAUSATION_ID, HandlerError, MessageId, Publish as _, PublishError, Tables, Tx,
-    inbox_handler,
+    Attempt, Batch, HandlerError, MessageId, Publish as _, Tables, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
 

@@ -4,8 +4,9 @@ use std::future::pending;
 
 use futures_util::future::join_all;
 use inbox_guarantees::{TestDatabase, eventually, on_each_database, on_each_server};
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::outbox::OutboxState;
-use inbox_runtime::{Condition, Publish as _, PurgePolicy};
+use inbox_runtime::{Publish as _, PurgePolicy};
 use sqlx::Sqlite;
 
 use crate::post::{Fault, Post};

@@ -1,8 +1,10 @@
 //! W37: what will never go out is set aside with its reason. It stops its own key at most, and an outage sets nothing aside.
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
-use inbox_runtime::outbox::OutboxState;
-use inbox_runtime::{Condition, OnDeadLetter, OperatorError, RelayPolicy};
+use inbox_runtime::OperatorError;
+use inbox_runtime::handler::OnDeadLetter;
+use inbox_runtime::monitor::Condition;
+use inbox_runtime::outbox::{OutboxState, RelayPolicy};
 use sqlx::Sqlite;
 
 use crate::post::Fault;

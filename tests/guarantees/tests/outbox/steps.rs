@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use inbox_guarantees::{
     OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
+use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::stored::Selection;
 use inbox_runtime::{
-    Attempt, HandlerError, HandlerFn, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, State,
-    Steps, Tx, inbox_handler,
+    Attempt, HandlerError, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, State, Steps, Tx,
+    inbox_handler,
 };
 use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;

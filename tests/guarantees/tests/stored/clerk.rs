@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, eventually};
-use inbox_runtime::{
-    CallError, Envelope, Handler, HandlerError, HandlerFuture, HandlerSpec, Incoming, Requirements,
-    Tx,
+use inbox_runtime::handler::{
+    CallError, Handler, HandlerFuture, HandlerSpec, Incoming, Requirements,
 };
+use inbox_runtime::{Envelope, HandlerError, Tx};
 use tokio::sync::watch;
 
 /// One run of the handler for one message.

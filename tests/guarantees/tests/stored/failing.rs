@@ -1,7 +1,8 @@
 //! What fails waits in the database, in nobody's way (cases C29, C30, C42 and W36).
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database, on_each_server};
-use inbox_runtime::{Envelope, HandlerError, RetryPolicy, Verdict};
+use inbox_runtime::adapter::Verdict;
+use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 
 use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
 

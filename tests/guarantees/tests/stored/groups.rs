@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::on_each_database;
+use inbox_runtime::handler::{BatchLimits, HandlerSpec};
 use inbox_runtime::testing::Step;
-use inbox_runtime::{BatchLimits, HandlerSpec};
 
 use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use inbox_guarantees::{Running, TestDatabase, on_each_database, on_each_server};
+use inbox_runtime::HandlerError;
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Capabilities, HandlerError, Isolation};
 use sqlx::{Database as _, Postgres};
 use tokio::time::sleep;
 

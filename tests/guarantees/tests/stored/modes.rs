@@ -1,7 +1,9 @@
 //! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
 
 use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
-use inbox_runtime::{Capabilities, HandlerError, HandlerSpec, Mode};
+use inbox_runtime::HandlerError;
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::handler::{HandlerSpec, Mode};
 use sqlx::Sqlite;
 
 use crate::scene::{

@@ -1,8 +1,9 @@
 //! What is wrong with one version, one message or one consumer does not spread to the others.
 
 use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
+use inbox_runtime::handler::Mode;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Envelope, HandlerError, Inbox, Mode};
+use inbox_runtime::{Envelope, HandlerError, Inbox};
 use sqlx::Postgres;
 
 use crate::clerk::Clerk;

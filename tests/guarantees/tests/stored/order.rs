@@ -1,9 +1,10 @@
 //! The messages of an aggregate run in the order of their receipt, while others go on (case C39, corner K25).
 
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
+use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter, OrderBy};
 use inbox_runtime::stored::{ReplayRequest, Selection, StoredMessages};
 use inbox_runtime::testing::Step;
-use inbox_runtime::{BatchLimits, Envelope, HandlerError, Mode, OnDeadLetter, OrderBy, Tables};
+use inbox_runtime::{Envelope, HandlerError, Tables};
 
 use crate::scene::{
     AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,

@@ -1,8 +1,9 @@
 //! A receipt keeps the whole message, once, and only then is the broker acked (case C34, corners K12 and K13).
 
 use inbox_guarantees::{all_acked, eventually, on_each_database};
+use inbox_runtime::Envelope;
+use inbox_runtime::handler::OrderBy;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Envelope, OrderBy};
 
 use crate::scene::{Gate, ORDERED, STORED, Scene, ids, message, several_polls, start, watch};
 

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use inbox_guarantees::{Running, Sandbox, TestDatabase, all_acked, eventually, wait_for};
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::{HandlerSpec, Mode, NotBefore, OrderBy};
 use inbox_runtime::testing::Step;
-use inbox_runtime::{
-    Envelope, HandlerSpec, Inbox, InboxBuilder, Mode, Monitor, NotBefore, OrderBy, RetryPolicy,
-};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Monitor, RetryPolicy};
 use sqlx::Pool;
 
 use crate::clerk::Clerk;

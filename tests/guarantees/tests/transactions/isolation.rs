@@ -10,9 +10,10 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, order, wait_for,
 };
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::Step;
 use inbox_runtime::{
-    Handler, HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx, inbox_handler,
+    HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 
 /// What the database answered when it was asked for its level.

@@ -7,7 +7,8 @@ use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
 };
-use inbox_runtime::{Handler, HandlerError, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Executor as _, MySql, Postgres, Sqlite};
 
@@ -467,7 +468,8 @@ async fn what_the_pool_set_stays_as_it_is_whatever_a_backslash_means() {
 mod on_sqlite {
     use super::sqlite::charge;
     use super::*;
-    use inbox_runtime::{Envelope, Verdict};
+    use inbox_runtime::Envelope;
+    use inbox_runtime::adapter::Verdict;
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 
     /// Limits its queries with a progress handler, whose time is up when the next message comes.

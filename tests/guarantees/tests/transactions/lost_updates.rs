@@ -9,7 +9,8 @@ use inbox_guarantees::{
     with_placeholders,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Handler, HandlerError, Inbox, State, Tx, inbox_handler};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
 
 /// How often the balance was read.
 type Reads = Arc<AtomicU32>;

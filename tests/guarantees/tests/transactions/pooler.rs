@@ -9,11 +9,12 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, bill, environment,
     eventually, order,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{
-    Attempt, Capabilities, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError,
-    PurgePolicy, RetryPolicy, Steps, Tables, Tx, inbox_handler,
+    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, PurgePolicy, RetryPolicy,
+    Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgPool, Postgres, Row as _};

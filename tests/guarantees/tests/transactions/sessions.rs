@@ -7,7 +7,8 @@ use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database, unique,
 };
-use inbox_runtime::{Handler, HandlerError, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Pool};
 
 on_each_database! {

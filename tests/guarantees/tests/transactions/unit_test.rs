@@ -8,9 +8,10 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::{ConsumerName, FromDelivery, Incoming, StateMap};
 use inbox_runtime::{
-    Attempt, ConsumerName, Envelope, FromDelivery, HandlerError, Headers, IdempotencyKey, Inbox,
-    Incoming, MessageId, RetryPolicy, State, StateMap, Tx, inbox_handler,
+    Attempt, Envelope, HandlerError, Headers, IdempotencyKey, Inbox, MessageId, RetryPolicy, State,
+    Tx, inbox_handler,
 };
 
 #[derive(Clone, Default)]
@@ -124,7 +125,9 @@ on_each_database! {
 fn an_extractor_of_ones_own_is_testable_by_hand() {
     struct Tenant(String);
     impl FromDelivery for Tenant {
-        fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, inbox_runtime::ExtractError> {
+        fn from_delivery(
+            incoming: &Incoming<'_>,
+        ) -> Result<Self, inbox_runtime::handler::ExtractError> {
             let tenant = incoming.envelope().headers.get_str("tenant");
             Ok(Self(tenant.unwrap_or("default").to_owned()))
         }
