@@ -84,6 +84,8 @@ impl Fate {
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
     pub async fn record(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<bool> {
+        let is_all = self.mark_sent_outside_lines(fates).await? == fates.len();
+        let fates = if is_all { &[] } else { fates };
         let mut keys = self.held_keys(fates).await?;
         keys.extend(round.lines.iter().cloned());
         let mut alike = BTreeMap::<_, Vec<_>>::new();
@@ -108,8 +110,20 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await
     }
 
+    /// Most rounds have no other rows, and so need not ask for lines. Returns how many they are.
+    async fn mark_sent_outside_lines(&mut self, fates: &[(i64, Fate)]) -> sqlx::Result<usize> {
+        let sent = fates.iter().filter(|(_, fate)| *fate == Fate::Sent);
+        let sent = unsent(sent.map(|(row, _)| *row).collect());
+        // No index serves `length`: see `unsent`.
+        let rows = format!("{sent} AND length(held_key) IS NULL");
+        self.update(&Fate::Sent.changes::<Db>().0, &rows).await
+    }
+
     /// The lines that these rows stand in now. That may be news: an answer can be late, and another relay quicker.
     async fn held_keys(&mut self, fates: &[(i64, Fate)]) -> sqlx::Result<BTreeSet<String>> {
+        if fates.is_empty() {
+            return Ok(BTreeSet::new());
+        }
         let rows = has_id(fates.iter().map(|(row, _)| *row));
         let select = format!("SELECT held_key FROM {} WHERE {rows}", self.table);
         let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
