@@ -1,17 +1,21 @@
 //! The guide: from a first handler to an inbox in production.
 //!
-//! 1. [Getting started](getting_started): dependencies, a handler, a running inbox, a test.
-//! 2. [Handlers](handlers): routing, state, calls to other services.
-//! 3. [Sources and message ids](sources): brokers, and what makes two deliveries the same message.
-//! 4. [Failures](failures): retries, parking, dead letters.
-//! 5. [Order and throughput](throughput): workers, ordering keys, shared transactions, batches.
-//! 6. [Stored mode](stored_mode): slow handlers, order through failures, replay.
-//! 7. [Retention](retention): how long a message is remembered.
-//! 8. [Databases](databases): tables, durability, poolers, what differs between them.
-//! 9. [Running in production](production): start, shutdown, monitoring, all settings.
-//! 10. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
-//! 11. [Outbox](outbox): publishing in the transaction, the relay, order.
-//! 12. [Calls to outside services](outside_calls): steps whose answers are remembered.
+//! 1. [Getting started](getting_started): a whole service, its producer and its test.
+//! 2. [Handlers](handlers): options, routing, state, the transaction.
+//! 3. [Testing](testing): duplicates, crashes and retries in a test, without a broker.
+//! 4. [Sources and message ids](sources): brokers, and what makes two deliveries the same message.
+//! 5. [Producers](producers): how a message gets its id and its type; one event for many services.
+//! 6. [Failures](failures): retries, parking, dead letters.
+//! 7. [Which way for which work](choosing): inline, stored or batch; a queue of its own; what an HTTP call costs.
+//! 8. [Order and throughput](throughput): workers, ordering keys, shared transactions, batches.
+//! 9. [Stored mode](stored_mode): slow handlers, order through failures, replay.
+//! 10. [Retention](retention): how long a message is remembered.
+//! 11. [Databases](databases): tables, durability, poolers, what differs between them.
+//! 12. [Running in production](production): start, shutdown, logs, monitoring, all settings.
+//! 13. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
+//! 14. [Outbox](outbox): publishing in the transaction, the relay, order.
+//! 15. [Calls to outside services](outside_calls): steps whose answers are remembered.
+//! 16. [Moving in](moving_in): from another library or a queue of your own, while messages flow.
 //!
 //! The [glossary] explains the words.
 
@@ -24,45 +28,58 @@
         feature = "cron",
         feature = "webhooks",
         feature = "kafka",
-        feature = "nats"
+        feature = "nats",
+        feature = "testing"
     )
 ))]
 
-#[doc = include_str!("../docs/guide/1-getting-started.md")]
+#[doc = include_str!("../docs/guide/01-getting-started.md")]
 pub mod getting_started {}
 
-#[doc = include_str!("../docs/guide/2-handlers.md")]
+#[doc = include_str!("../docs/guide/02-handlers.md")]
 pub mod handlers {}
 
-#[doc = include_str!("../docs/guide/3-sources.md")]
+#[doc = include_str!("../docs/guide/03-testing.md")]
+pub mod testing {}
+
+#[doc = include_str!("../docs/guide/04-sources.md")]
 pub mod sources {}
 
-#[doc = include_str!("../docs/guide/4-failures.md")]
+#[doc = include_str!("../docs/guide/05-producers.md")]
+pub mod producers {}
+
+#[doc = include_str!("../docs/guide/06-failures.md")]
 pub mod failures {}
 
-#[doc = include_str!("../docs/guide/5-throughput.md")]
+#[doc = include_str!("../docs/guide/07-choosing.md")]
+pub mod choosing {}
+
+#[doc = include_str!("../docs/guide/08-throughput.md")]
 pub mod throughput {}
 
-#[doc = include_str!("../docs/guide/6-stored-mode.md")]
+#[doc = include_str!("../docs/guide/09-stored-mode.md")]
 pub mod stored_mode {}
 
-#[doc = include_str!("../docs/guide/7-retention.md")]
+#[doc = include_str!("../docs/guide/10-retention.md")]
 pub mod retention {}
 
-#[doc = include_str!("../docs/guide/8-databases.md")]
+#[doc = include_str!("../docs/guide/11-databases.md")]
 pub mod databases {}
 
-#[doc = include_str!("../docs/guide/9-production.md")]
+#[doc = include_str!("../docs/guide/12-production.md")]
 pub mod production {}
 
-#[doc = include_str!("../docs/guide/10-webhooks.md")]
+#[doc = include_str!("../docs/guide/13-webhooks.md")]
 pub mod webhooks {}
 
-#[doc = include_str!("../docs/guide/11-outbox.md")]
+#[doc = include_str!("../docs/guide/14-outbox.md")]
 pub mod outbox {}
 
-#[doc = include_str!("../docs/guide/12-outside-calls.md")]
+#[doc = include_str!("../docs/guide/15-outside-calls.md")]
 pub mod outside_calls {}
+
+#[doc = include_str!("../docs/guide/16-moving-in.md")]
+pub mod moving_in {}
 
 #[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}

@@ -1,0 +1,19 @@
+use inbox_runtime::testing::{Outcome, TestInbox, message};
+
+use super::*;
+
+#[sqlx::test]
+async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
+    sqlx::raw_sql(TABLES).execute(&pool).await?;
+    let inbox = TestInbox::start(&pool, |inbox| inbox.register(charge::handler())).await;
+    let body = serde_json::json!({ "account": "ada", "cents": 4200 });
+    let order = |n| message(format!("order-{n}"), &body).message_type("OrderPlaced");
+
+    assert_eq!(inbox.deliver(order(0)).await, Outcome::Processed);
+    assert_eq!(inbox.deliver(order(0)).await, Outcome::Duplicate);
+
+    // A duplicate, two copies at once, a crash at each step, each statement failing.
+    let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);
+    inbox.checks(order, charges).all().await;
+    Ok(())
+}
