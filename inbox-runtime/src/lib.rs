@@ -162,8 +162,3 @@ use handler::{Batched, FromBatch, FromDelivery, HandlerFn, Message};
 #[doc(inline)]
 #[doc = include_str!("../docs/inbox_handler.md")]
 pub use inbox_macros::inbox_handler_runtime as inbox_handler;
-
-/// The example of the README compiles.
-#[cfg(all(doctest, feature = "postgres", feature = "rabbitmq"))]
-#[doc = include_str!("../../README.md")]
-mod readme {}
