@@ -45,7 +45,10 @@ pub use db::{
     StoppedAggregate, StoredContent, StoredRows, TransactionOptions, Turn, Unsent, WaitingMessage,
 };
 #[doc(hidden)]
-pub use db::{ClosedUnlessDone, MessageState, TestRows, Unfinished};
+pub use db::{
+    ClosedUnlessDone, Filed, MessageState, Report, ReportRows, Sleepers, StoredEntry, SurveyRows,
+    TableSize, TestRows, Unfinished, WaitingEntry, WorkLeft, migrations,
+};
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,

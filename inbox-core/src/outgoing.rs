@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::broker::Publisher;
 use crate::db::Dialect;
 use crate::db::outbox::write::OutboxName;
-use crate::message::{Envelope, MAX_ID_BYTES, MessageId};
+use crate::message::{Envelope, Headers, MAX_ID_BYTES, MessageId};
 use crate::tables::Tables;
 
 /// The header with the id of the message whose handler published this one.
@@ -47,12 +47,12 @@ pub(crate) struct Cause {
 }
 
 impl Cause {
-    pub(crate) fn new(id: &MessageId, envelope: &Envelope) -> Self {
+    pub(crate) fn new(id: &MessageId, envelope: &Envelope, trace: &Headers) -> Self {
         let correlation_id = envelope.correlation_id.as_deref();
         Self {
             id: id.clone(),
             correlation_id: correlation_id.and_then(portable),
-            trace: TRACE.map(|name| envelope.headers.get_str(name).and_then(portable)),
+            trace: TRACE.map(|name| trace.get_str(name).and_then(portable)),
         }
     }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     fn passed_on(id: &str, cause: &Envelope, mut effect: Envelope) -> Envelope {
-        Cause::new(&MessageId::new(id).unwrap(), cause).pass_on(&mut effect);
+        Cause::new(&MessageId::new(id).unwrap(), cause, &cause.headers).pass_on(&mut effect);
         effect
     }
 

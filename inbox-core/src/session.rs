@@ -18,7 +18,7 @@ use crate::db::{
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
 use crate::fault::StatementFault;
-use crate::message::{Answer, Envelope, MessageId};
+use crate::message::{Answer, Envelope, Headers, MessageId};
 use crate::outgoing::{Cause, Target};
 use crate::tx::{OnDrop, Tx};
 
@@ -218,9 +218,9 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self.tx
     }
 
-    /// Names the message in hand, whose ids and trace go with what its handler publishes.
-    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope)>) {
-        self.tx.cause = message.map(|(id, envelope)| Cause::new(id, envelope));
+    /// Names the message in hand, whose ids go with what its handler publishes, and the headers with its trace.
+    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
+        self.tx.cause = message.map(|(id, envelope, trace)| Cause::new(id, envelope, trace));
     }
 
     /// Whether the open transaction may have written to the outbox.

@@ -24,6 +24,7 @@ pub struct Tables {
     replays: String,
     outbox: String,
     steps: String,
+    reports: String,
     migrations: String,
 }
 
@@ -39,6 +40,7 @@ impl Default for Tables {
             replays: "inbox_replays".to_owned(),
             outbox: "inbox_outbox".to_owned(),
             steps: "inbox_steps".to_owned(),
+            reports: "inbox_reports".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -111,6 +113,13 @@ impl Tables {
         self
     }
 
+    /// Names the table in which inboxes report to operators (default `inbox_reports`).
+    #[must_use]
+    pub fn reports(mut self, name: impl Into<String>) -> Self {
+        self.reports = name.into();
+        self
+    }
+
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -132,6 +141,7 @@ impl Tables {
             replays: named("replays"),
             outbox: named("outbox"),
             steps: named("steps"),
+            reports: named("reports"),
             migrations: named("migrations"),
         }
     }
@@ -190,6 +200,12 @@ impl Tables {
         &self.steps
     }
 
+    /// The name of the table of reports.
+    #[must_use]
+    pub fn reports_name(&self) -> &str {
+        &self.reports
+    }
+
     /// The name of the ledger of migrations.
     #[must_use]
     pub fn migrations_name(&self) -> &str {
@@ -234,7 +250,7 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 9] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 10] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -244,6 +260,7 @@ impl Tables {
             ("table of replays", self.replays.as_str()),
             ("outbox", self.outbox.as_str()),
             ("table of steps", self.steps.as_str()),
+            ("table of reports", self.reports.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

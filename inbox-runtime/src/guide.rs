@@ -12,10 +12,12 @@
 //! 10. [Retention](retention): how long a message is remembered.
 //! 11. [Databases](databases): tables, durability, poolers, what differs between them.
 //! 12. [Running in production](production): start, shutdown, logs, monitoring, all settings.
-//! 13. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
-//! 14. [Outbox](outbox): publishing in the transaction, the relay, order.
-//! 15. [Calls to outside services](outside_calls): steps whose answers are remembered.
-//! 16. [Moving in](moving_in): from another library or a queue of your own, while messages flow.
+//! 13. [When messages are stuck](operating): the command `inbox`, and the page.
+//! 14. [Metrics and traces](watching): names, alerts, a dashboard for Grafana, OpenTelemetry.
+//! 15. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
+//! 16. [Outbox](outbox): publishing in the transaction, the relay, order.
+//! 17. [Calls to outside services](outside_calls): steps whose answers are remembered.
+//! 18. [Moving in](moving_in): from another library or a queue of your own, while messages flow.
 //!
 //! The [glossary] explains the words.
 
@@ -29,6 +31,7 @@
         feature = "webhooks",
         feature = "kafka",
         feature = "nats",
+        feature = "dashboard",
         feature = "testing"
     )
 ))]
@@ -69,16 +72,22 @@ pub mod databases {}
 #[doc = include_str!("../docs/guide/12-production.md")]
 pub mod production {}
 
-#[doc = include_str!("../docs/guide/13-webhooks.md")]
+#[doc = include_str!("../docs/guide/13-operating.md")]
+pub mod operating {}
+
+#[doc = include_str!("../docs/guide/14-watching.md")]
+pub mod watching {}
+
+#[doc = include_str!("../docs/guide/15-webhooks.md")]
 pub mod webhooks {}
 
-#[doc = include_str!("../docs/guide/14-outbox.md")]
+#[doc = include_str!("../docs/guide/16-outbox.md")]
 pub mod outbox {}
 
-#[doc = include_str!("../docs/guide/15-outside-calls.md")]
+#[doc = include_str!("../docs/guide/17-outside-calls.md")]
 pub mod outside_calls {}
 
-#[doc = include_str!("../docs/guide/16-moving-in.md")]
+#[doc = include_str!("../docs/guide/18-moving-in.md")]
 pub mod moving_in {}
 
 #[doc = include_str!("../docs/guide/glossary.md")]

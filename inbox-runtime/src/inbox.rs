@@ -1,4 +1,4 @@
-//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, the relay, the purge.
+//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, the relay, the purge, the reports.
 
 use std::fmt;
 use std::pin::pin;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, keep_watch};
 use crate::operate::stored::{Progress, Rehearsal};
-use crate::operate::{OperatorError, Purge};
+use crate::operate::{OperatorError, Purge, Reporter};
 use crate::process::{hand_back, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
@@ -27,6 +27,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) poller: Option<Poller<Db>>,
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
+    pub(crate) reporter: Option<Reporter<Db>>,
 }
 
 /// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
@@ -96,6 +97,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
             () = keep_watch(cx.monitor.clone()) => {}
+            () = cx.monitor.keep_showing() => {}
         }
         tracing::info!(grace = ?cx.settings.grace, "stopping");
         cx.stop.cancel();
@@ -141,6 +143,10 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
+        tasks.extend(
+            self.reporter
+                .map(|reporter| tokio::spawn(reporter.run(handlers_ended.clone()))),
+        );
         let mut ending = pin!(async {
             let mut cut_off = 0;
             if workers.is_empty() {

@@ -150,9 +150,9 @@ pub mod handler {
     };
 }
 
-/// What a [`Monitor`] answers.
+/// What a [`Monitor`] answers, and what carries traces.
 pub mod monitor {
-    pub use crate::observe::{Condition, Counts, Health, RelayStatus};
+    pub use crate::observe::{Condition, Counts, Health, Propagator, RelayStatus};
 }
 
 // The attribute's page is shared with the core, which has these at its root.

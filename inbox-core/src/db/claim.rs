@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::dialect::{Dialect, TableNames};
 use super::driver::{Driver, Query, Row};
@@ -226,6 +227,8 @@ pub enum Existing {
     Claim {
         /// The hash of its payload, where it was stored.
         payload_hash: Option<Vec<u8>>,
+        /// How long ago it was made.
+        age: Duration,
     },
 }
 

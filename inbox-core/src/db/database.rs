@@ -37,6 +37,9 @@ pub trait InboxDatabase:
     /// The isolation levels that it has.
     const ISOLATION_LEVELS: &'static [Isolation];
 
+    /// The SQL of the migrations, with the default names.
+    const MIGRATIONS: &'static [&'static str];
+
     /// Creates or upgrades the tables, under a ledger of our own.
     fn migrate(
         conn: &mut Self::Connection,

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::attempts;
 use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
-use super::dialect::{Dialect, TableNames};
+use super::dialect::{Dialect, TableNames, count_up_to};
 use super::driver::{Query, Row};
 use super::time::moment;
 use crate::dead_letter::{
@@ -59,9 +59,16 @@ pub trait DeadLetterStore: Dialect {
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         query: &DeadLetterQuery,
+        most: u64,
     ) -> impl Future<Output = sqlx::Result<u64>> + Send {
         async move {
-            let rows = search::<Self>(conn, statements, "count(*)", query, "").await?;
+            let select = |rows: &str| {
+                format!(
+                    "SELECT {}",
+                    count_up_to(most.min(i64::MAX.unsigned_abs()), rows)
+                )
+            };
+            let rows = search::<Self>(conn, statements, query, select).await?;
             rows.first().map_or(Ok(0), |row| row.integer(0))
         }
     }
@@ -83,7 +90,8 @@ pub trait DeadLetterStore: Dialect {
                 after.unwrap_or_default(),
                 i64::from(query.page_size) + 1
             );
-            let rows = search::<Self>(conn, statements, &columns::<Self>(), query, &page).await?;
+            let select = |rows: &str| format!("SELECT {} FROM {rows} {page}", columns::<Self>());
+            let rows = search::<Self>(conn, statements, query, select).await?;
             rows.iter().map(entry).collect()
         }
     }
@@ -245,15 +253,15 @@ async fn find<Db: Dialect>(
 async fn search<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
-    columns: &str,
     query: &DeadLetterQuery,
-    page: &str,
+    select: impl FnOnce(&str) -> String,
 ) -> sqlx::Result<Vec<Row<Db>>> {
     let mut conditions = String::from(match query.state {
         DeadLetterState::Open => "replayed_at IS NULL",
         DeadLetterState::Replayed => "replayed_at IS NOT NULL",
         DeadLetterState::All => "TRUE",
     });
+    conditions.extend(query.through.map(|id| format!(" AND id <= {id}")));
     let mut values = Vec::new();
     for (column, value) in [
         ("consumer_name", query.consumer.as_deref()),
@@ -268,9 +276,7 @@ async fn search<Db: Dialect>(
         }
     }
     let dead_letters = &Db::table_names(statements).dead_letters;
-    let mut select = Query::new(format!(
-        "SELECT {columns} FROM {dead_letters} WHERE {conditions} {page}"
-    ));
+    let mut select = Query::new(select(&format!("{dead_letters} WHERE {conditions}")));
     for value in &values {
         select = select.text(&**value);
     }

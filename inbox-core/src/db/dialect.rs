@@ -51,6 +51,9 @@ pub trait Dialect: Driver {
     /// A time as microseconds since 1970.
     fn epoch_microseconds(time: &str) -> String;
 
+    /// A SELECT of about how many rows and bytes the table `$2` in the schema `$1` has, with its indexes.
+    fn size_of(table: &str) -> String;
+
     /// The condition that the time in `column` has come at `moment`.
     #[must_use]
     fn has_come(column: &str, moment: &str) -> String {
@@ -85,9 +88,10 @@ pub struct TableNames {
     pub(super) replays: String,
     pub(super) outbox: String,
     pub(super) steps: String,
+    pub(super) reports: String,
     /// Plain names, as values.
-    pub(super) messages_unqualified: String,
-    pub(super) outbox_unqualified: String,
+    pub(super) schema: String,
+    pub(super) plain: Tables,
 }
 
 impl TableNames {
@@ -102,8 +106,9 @@ impl TableNames {
             replays: qualified(tables.replays_name()),
             outbox: qualified(tables.outbox_name()),
             steps: qualified(tables.steps_name()),
-            messages_unqualified: tables.messages_name().to_owned(),
-            outbox_unqualified: tables.outbox_name().to_owned(),
+            reports: qualified(tables.reports_name()),
+            schema: schema.to_owned(),
+            plain: tables.clone(),
         }
     }
 }
@@ -144,4 +149,15 @@ impl fmt::Display for Hex<'_> {
             .filter_map(|digit| char::from_digit(digit.into(), 16))
             .try_for_each(|digit| fmt::Write::write_char(f, digit))
     }
+}
+
+/// A subquery that counts what follows FROM, and stops at `most`.
+pub(super) fn count_up_to(most: u64, rows: &str) -> String {
+    format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {most}) AS counted)")
+}
+
+/// The microseconds since a time.
+pub(super) fn age<Db: Dialect>(time: &str) -> String {
+    let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
+    format!("({now}) - ({then})")
 }

@@ -7,8 +7,8 @@ use super::dialect::{Dialect, as_configured};
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 8] = [
-    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox", "steps",
+const MIGRATIONS: [&str; 9] = [
+    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox", "steps", "reports",
 ];
 
 /// The SQL files of one database.
@@ -44,29 +44,35 @@ pub enum MigrationError {
 
 crate::debug_in_words!(MigrationError);
 
-/// A migrator with a ledger of its own, apart from the application's `_sqlx_migrations`.
-pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {
-    let qualified = |name: &str| as_configured::<Db>(tables, name);
+/// The name and the SQL of each of these migrations, for tables with these names.
+pub fn migrations<'a, Db: Dialect>(
+    files: &'a [&str],
+    tables: &'a Tables,
+) -> impl Iterator<Item = (&'static str, String)> {
     let published = Tables::default();
     // The name of an index is that of its table and a suffix.
-    let rename = |word: &str| {
+    let rename = move |word: &str| {
         let mut names = published.all().into_iter().zip(tables.all());
         names.find_map(
             |((_, published), (_, chosen))| match word.strip_prefix(published)? {
-                "" => Some(qualified(chosen)),
+                "" => Some(as_configured::<Db>(tables, chosen)),
                 suffix => Some(Db::quoted(&format!("{chosen}{suffix}"))),
             },
         )
     };
-    let migrations = (1..)
-        .zip(MIGRATIONS)
-        .zip(files)
-        .map(|((version, name), sql)| {
-            let sql = AssertSqlSafe(replace_words(sql, rename)).into_sql_str();
-            Migration::new(version, name.into(), MigrationType::Simple, sql, false)
-        });
+    let files = files.iter().map(move |sql| replace_words(sql, &rename));
+    MIGRATIONS.into_iter().zip(files)
+}
+
+/// A migrator with a ledger of its own, apart from the application's `_sqlx_migrations`.
+pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {
+    let migrations = (1..).zip(migrations::<Db>(&files, tables));
+    let migrations = migrations.map(|(version, (name, sql))| {
+        let sql = AssertSqlSafe(sql).into_sql_str();
+        Migration::new(version, name.into(), MigrationType::Simple, sql, false)
+    });
     let mut migrator = Migrator::with_migrations(migrations.collect());
-    migrator.dangerous_set_table_name(qualified(tables.migrations_name()));
+    migrator.dangerous_set_table_name(as_configured::<Db>(tables, tables.migrations_name()));
     if let Some(schema) = tables.schema_name() {
         migrator.create_schema(Db::quoted(schema));
     }

@@ -16,6 +16,7 @@
 //! | `steps` | the answers of calls to outside services |
 //! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
+//! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
 //! | `testing` | what the testing kit reads, and its clock |
 //! | `errors` | what an error code means |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
@@ -45,6 +46,7 @@ mod mysql;
 pub(crate) mod outbox;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod reports;
 mod retention;
 mod schema;
 mod session;
@@ -52,6 +54,7 @@ mod session;
 mod sqlite;
 mod steps;
 mod stored;
+mod survey;
 mod testing;
 mod time;
 
@@ -64,10 +67,11 @@ pub use dialect::Dialect;
 pub use errors::ErrorClass;
 pub use inspect::{Finding, Inspection, Requisites, Severity};
 pub use isolation::Isolation;
-pub use migrate::MigrationError;
+pub use migrate::{MigrationError, migrations};
 pub use outbox::{
     Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, RoundBegin, Unsent,
 };
+pub use reports::{Filed, Report, ReportRows};
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;
 pub use steps::{StepAnswer, StepLease, StepRows, StepState};
@@ -76,4 +80,6 @@ pub use stored::{
     ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
     StoredRows, Turn, WaitingMessage,
 };
-pub use testing::{MessageState, TestRows, Unfinished};
+pub use stored::{Sleepers, StoredEntry, WaitingEntry};
+pub use survey::{SurveyRows, TableSize, Unfinished};
+pub use testing::{MessageState, TestRows, WorkLeft};

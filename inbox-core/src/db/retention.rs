@@ -54,7 +54,9 @@ pub struct PurgeBatch<'a> {
 }
 
 /// Rows that expire.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 #[non_exhaustive]
 pub enum Expiring {
     /// Claims, by the time at which they were made.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::claim::ClaimKey;
-use super::dialect::{Dialect, TableNames, as_configured, list};
+use super::dialect::{Dialect, TableNames, age, as_configured, list};
 use super::driver::{Query, one_row, run};
 use crate::dead_letter::DeadLetterReason;
 use crate::tables::Tables;
@@ -17,7 +17,7 @@ pub struct TestRows<'c, Db: Dialect> {
 
 /// The work in the table of messages, as one statement saw it.
 #[derive(Debug, Clone, Copy)]
-pub struct Unfinished {
+pub struct WorkLeft {
     /// A message is in work, or its aggregate has not advanced yet.
     pub has_leases: bool,
     /// There is work for the reaper.
@@ -54,7 +54,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// Looks for work.
-    pub async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
+    pub async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
         let first = |condition: &str| {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
             format!("(SELECT min({until}) FROM {messages} WHERE {condition})")
@@ -62,7 +62,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         let firsts = list(["claimed_at IS NOT NULL", "status = 'pending'"], first);
         let row = one_row::<Db>(self.conn, format!("SELECT {firsts}")).await?;
         let (lease, due) = (row.optional_integer(0)?, row.optional_integer(1)?);
-        Ok(Unfinished {
+        Ok(WorkLeft {
             has_leases: lease.is_some(),
             has_stale: lease.is_some_and(|left| left <= 0),
             next_due: due.map(|left| Duration::from_micros(left.try_into().unwrap_or(0))),
@@ -148,8 +148,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
 
 /// The microseconds until a time.
 fn until<Db: Dialect>(time: &str) -> String {
-    let [then, now] = [time, Db::CURRENT_TIME].map(Db::epoch_microseconds);
-    format!("({then}) - ({now})")
+    format!("-({})", age::<Db>(time))
 }
 
 impl<Db: Dialect> fmt::Debug for TestRows<'_, Db> {

@@ -23,6 +23,7 @@ pub struct DeadLetterQuery {
     pub(crate) order: DeadLetterOrder,
     pub(crate) page_size: u32,
     pub(crate) after: Option<i64>,
+    pub(crate) through: Option<i64>,
 }
 
 /// Whether a dead letter waits for somebody's decision.
@@ -72,7 +73,15 @@ impl DeadLetterQuery {
             order: DeadLetterOrder::NewestFirst,
             page_size: 50,
             after: None,
+            through: None,
         }
+    }
+
+    /// Only those up to this number: what somebody has seen, without what has come since.
+    #[must_use]
+    pub const fn through(mut self, id: i64) -> Self {
+        self.through = Some(id);
+        self
     }
 
     /// Only those that this consumer gave up.

@@ -31,7 +31,8 @@ pub enum DeadLetterReason {
 }
 
 impl DeadLetterReason {
-    const ALL: [Self; 10] = [
+    /// Every reason.
+    pub const ALL: &[Self] = &[
         Self::InvalidId,
         Self::UnknownType,
         Self::Undecodable,
@@ -73,7 +74,10 @@ impl FromStr for DeadLetterReason {
     type Err = UnknownReason;
 
     fn from_str(word: &str) -> Result<Self, UnknownReason> {
-        let known = Self::ALL.into_iter().find(|reason| reason.as_str() == word);
+        let known = Self::ALL
+            .iter()
+            .copied()
+            .find(|reason| reason.as_str() == word);
         known.ok_or_else(|| UnknownReason {
             word: word.to_owned(),
         })
@@ -82,7 +86,7 @@ impl FromStr for DeadLetterReason {
 
 /// A word that is none of the reasons that this version knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{word}` is no reason for a dead letter; the reasons are {}", DeadLetterReason::ALL.map(DeadLetterReason::as_str).join(", "))]
+#[error("`{word}` is no reason for a dead letter; the reasons are {}", Vec::from_iter(DeadLetterReason::ALL.iter().map(|reason| reason.as_str())).join(", "))]
 pub struct UnknownReason {
     word: String,
 }
@@ -99,7 +103,7 @@ mod tests {
 
     #[test]
     fn reasons_are_known_by_their_words() {
-        for reason in DeadLetterReason::ALL {
+        for reason in DeadLetterReason::ALL.iter().copied() {
             assert_eq!(reason.as_str().parse(), Ok(reason));
         }
         let error = "poison"

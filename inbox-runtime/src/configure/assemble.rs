@@ -5,8 +5,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{
-    Capabilities, ConsumerName, Expiring, InboxDatabase, Isolation, Layout, Learned,
-    TransactionOptions,
+    Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -17,8 +16,8 @@ use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
     SharingLimits, UNROUTED_LANE, listens_to,
 };
-use crate::observe::{Clock, Counters, Monitor, RelayWatch};
-use crate::operate::Purge;
+use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
+use crate::operate::{Purge, Reporter, Retentions};
 use crate::receive::{BrokerReceiver, Demands, Poller};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
@@ -52,7 +51,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         id_scope: None,
         handlers: handlers.collect::<Option<_>>()?,
         ignored: Arc::new(config.ignored.clone()),
-        unrouted: Arc::new(Counters::new(u32::MAX)),
+        unrouted: Arc::new(Counters::new("", u32::MAX)),
     };
     let mut receivers = Vec::new();
     for ((name, source), (learned, demands)) in
@@ -63,17 +62,20 @@ pub(super) fn assemble<Db: InboxDatabase>(
             id_sources: source.id_sources(),
             id_scope: config.scope_of(&name, &*source),
             source: name,
-            unrouted: Arc::new(Counters::new(config.settings.pause_after)),
+            unrouted: Arc::new(Counters::new("", config.settings.pause_after)),
             ..any_source.with(learned.capabilities)
         };
         route
             .handlers
             .retain(|handler| listens_to(&handler.spec, &route.source));
         receivers.push(BrokerReceiver {
+            watch: Arc::new(SourceWatch {
+                health: Watched::default(),
+                meters: SourceMeters::new(&route.source, route.system),
+            }),
             source,
             route,
             demands,
-            health: Arc::default(),
         });
     }
     let stop = CancellationToken::new();
@@ -103,27 +105,22 @@ pub(super) fn assemble<Db: InboxDatabase>(
         without_relay: relay.is_none().then(Once::new),
         monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
         clock,
+        traces: config.traces,
         hook: config.hook,
         stop,
         cut_off: CancellationToken::new(),
     });
-    let mut rows = Vec::from_iter(relay.is_some().then_some(Expiring::Sent));
-    // Without a source nothing has checked its retention against a broker.
-    if !receivers.is_empty() {
-        rows.extend([
-            Expiring::Claims,
-            Expiring::Attempts,
-            Expiring::Stored,
-            Expiring::Steps,
-        ]);
-    }
+    let retentions = Retentions::of(&cx.settings, !receivers.is_empty(), relay.is_some());
+    let interval = cx.settings.report_interval;
+    let reporter =
+        interval.map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone()));
     let purge = config
         .purge
-        .filter(|_| !rows.is_empty())
+        .filter(|_| !retentions.0.is_empty())
         .map(|policy| Purge {
             cx: Arc::clone(&cx),
             policy,
-            rows,
+            retentions,
         });
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),
@@ -133,6 +130,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         arrivals,
         relay,
         purge,
+        reporter,
     })
 }
 
@@ -207,7 +205,7 @@ fn register<Db: InboxDatabase>(
         } else {
             config.sharing()
         }),
-        counters: Arc::new(Counters::new(settings.pause_after)),
+        counters: Arc::new(Counters::new(spec.consumer, settings.pause_after)),
     }))
 }
 
@@ -226,7 +224,7 @@ fn monitor<Db: InboxDatabase>(
         .map(|route| (route.source.clone(), Arc::clone(&route.unrouted)));
     let sources = receivers
         .iter()
-        .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.health)));
+        .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.watch)));
     Monitor::new(
         consumers.collect(),
         unrouted.collect(),

@@ -11,6 +11,7 @@ use super::build::{BuildError, build};
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::model::{RelayPolicy, RetryPolicy};
+use crate::observe::{Propagator, Traces};
 use crate::operate::PurgePolicy;
 
 impl<Db: InboxDatabase> Inbox<Db> {
@@ -356,6 +357,21 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// [`replay_anyway`](crate::dead_letters::DeadLetters::replay_anyway).
     pub const fn dead_letter_collisions(mut self) -> Self {
         self.config.settings.dead_letter_collisions = true;
+        self
+    }
+
+    /// Continues the [trace](crate::guide::watching#traces) that a message's `traceparent` names. Without this the header is
+    /// only passed on to what its handler publishes.
+    pub fn propagator(mut self, propagator: impl Propagator) -> Self {
+        self.config.traces = Traces(Some(Arc::new(propagator)));
+        self
+    }
+
+    /// How often this process writes its figures and its health to `inbox_reports`, for the [command and the
+    /// page](crate::guide::operating): every 5 s by default; from 100 ms to a minute. With `None` they do not see it, nor
+    /// its retention, and it has no metrics of the tables.
+    pub fn report_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
+        self.config.settings.report_interval = interval.into();
         self
     }
 

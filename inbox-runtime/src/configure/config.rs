@@ -11,7 +11,7 @@ use inbox_core::{
 use sqlx::Pool;
 
 use crate::model::{Settings, SharingLimits};
-use crate::observe::StepHook;
+use crate::observe::{StepHook, Traces};
 use crate::operate::PurgePolicy;
 
 /// How many messages share a transaction by default.
@@ -41,6 +41,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) share_at_once: bool,
     pub(super) purge: Option<PurgePolicy>,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
+    pub(super) traces: Traces,
     pub(super) hook: StepHook,
     pub(super) fault: Option<Arc<StatementFault>>,
 }
@@ -74,6 +75,7 @@ impl<Db: InboxDatabase> Config<Db> {
             share_at_once: false,
             purge: Some(PurgePolicy::default()),
             redelivery_windows: Vec::new(),
+            traces: Traces::default(),
             hook: StepHook::default(),
             fault: None,
         }

@@ -35,6 +35,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         settings.lease = Duration::from_secs(5);
         settings.pause_after = u32::MAX;
         settings.listen_notify = false;
+        settings.report_interval = None;
         let tables = config.tables.clone();
         (self, tables)
     }

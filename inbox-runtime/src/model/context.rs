@@ -13,7 +13,7 @@ use super::backlog::Backlog;
 use super::job::Job;
 use super::settings::Settings;
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::observe::{Clock, Monitor, StepHook};
+use crate::observe::{Clock, Monitor, StepHook, Traces};
 use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
 
 /// What is processed exactly once.
@@ -43,6 +43,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
 
     pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
+    pub(crate) traces: Traces,
     pub(crate) hook: StepHook,
 
     /// The shutdown has begun: no transaction starts any more.

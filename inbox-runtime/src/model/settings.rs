@@ -17,6 +17,7 @@ pub(crate) struct Settings {
     pub(crate) lease: Duration,
     pub(crate) listen_notify: bool,
     pub(crate) poll_interval: Duration,
+    pub(crate) report_interval: Option<Duration>,
     pub(crate) retention: Duration,
     pub(crate) keep_stored: Duration,
     pub(crate) keep_sent: Duration,
@@ -38,6 +39,7 @@ impl Default for Settings {
             lease: Duration::from_secs(30),
             listen_notify: false,
             poll_interval: Duration::from_secs(1),
+            report_interval: Some(Duration::from_secs(5)),
             // With its defaults Kafka keeps a record for up to 14 days.
             retention: Duration::from_secs(15 * 24 * 60 * 60),
             keep_stored: Duration::from_hours(7 * 24),

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::event::Event;
+use super::metrics::Meters;
 use super::refusals::{Every, Refusals};
 
 /// After so many failed tries in a row, or dead letters in a series, somebody should look.
@@ -68,27 +70,11 @@ impl Counts {
     }
 }
 
-/// One for each field of [`Counts`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Event {
-    Processed,
-    Duplicate,
-    DeadLetter,
-    Stored,
-    Parked,
-    Failure,
-    Conflict,
-    InProgressElsewhere,
-    Infrastructure,
-    UnknownCommit,
-    Collision,
-    NotStored,
-}
-
 /// The counts of one handler, or of the messages of one source that no handler takes.
 #[derive(Debug)]
 pub(crate) struct Counters {
-    events: [AtomicU64; Event::NotStored as usize + 1],
+    events: [AtomicU64; Event::ALL.len()],
+    pub(crate) meters: Meters,
     failed_in_a_row: AtomicU32,
     /// When the last dead letter was made, and which of its series it was.
     series: Mutex<Option<(Instant, u32)>>,
@@ -100,9 +86,10 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    pub(crate) fn new(pause_after: u32) -> Self {
+    pub(crate) fn new(consumer: &str, pause_after: u32) -> Self {
         Self {
             events: Default::default(),
+            meters: Meters::new(consumer),
             failed_in_a_row: AtomicU32::new(0),
             series: Mutex::default(),
             refusals: Refusals::new(pause_after),
@@ -113,6 +100,7 @@ impl Counters {
 
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].fetch_add(1, Relaxed);
+        self.meters.count(event);
         if event == Event::DeadLetter {
             let mut series = self.series();
             let before = series.map_or(0, |(_, length)| length);

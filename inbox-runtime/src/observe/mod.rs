@@ -1,25 +1,33 @@
-//! What the stages report to: counts, health, the database's clock, and the hook of tests. Knows nothing of the stages.
+//! What the stages report to: counts, health, metrics, traces, the database's clock, and the hook of tests. Knows nothing of the stages.
 
 mod alarm;
 mod clock;
 mod counts;
+mod event;
 mod health;
+mod metrics;
 mod monitor;
 mod refusals;
 mod relay;
 mod step;
+mod trace;
 
 pub use alarm::LOG_FILTER;
 pub(crate) use alarm::{TOO_LONG, keep_watch};
 pub(crate) use clock::Clock;
+pub(crate) use counts::Counters;
 pub use counts::Counts;
-pub(crate) use counts::{Counters, Event};
+pub(crate) use event::Event;
 pub(crate) use health::Watched;
 pub use health::{Condition, Health};
+pub(crate) use metrics::{SourceMeters, show_survey};
 pub use monitor::Monitor;
+pub(crate) use monitor::SourceWatch;
 pub(crate) use refusals::Refusals;
 pub use relay::RelayStatus;
 pub(crate) use relay::RelayWatch;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;
+pub use trace::Propagator;
+pub(crate) use trace::Traces;

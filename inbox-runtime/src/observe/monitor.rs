@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
-use super::health::{Health, Watched};
+use super::health::{Condition, Health, Watched};
+use super::metrics::{HAS_METRICS, SourceMeters, show_health};
 use super::relay::{RelayStatus, RelayWatch};
 
 /// For how long a fault is shown. One that lasts is met again sooner.
@@ -18,6 +19,12 @@ const FAULT_SHOWN: Duration = Duration::from_secs(60);
 const LONGEST_LAG: Duration = Duration::from_secs(60);
 
 type Named<T> = Vec<(String, Arc<T>)>;
+
+/// What is known of one source.
+pub(crate) struct SourceWatch {
+    pub(crate) health: Watched,
+    pub(crate) meters: SourceMeters,
+}
 
 /// Counts and health of a running [`Inbox`](crate::Inbox), for metrics and readiness probes.
 ///
@@ -43,7 +50,7 @@ struct State {
     /// What no handler takes, by its source.
     unrouted: Named<Counters>,
     database: Watched,
-    sources: Named<Watched>,
+    sources: Named<SourceWatch>,
     relay: Option<Arc<RelayWatch>>,
     fault: Mutex<Option<(Instant, String)>>,
     stop: CancellationToken,
@@ -53,7 +60,7 @@ impl Monitor {
     pub(crate) fn new(
         consumers: Named<Counters>,
         unrouted: Named<Counters>,
-        sources: Named<Watched>,
+        sources: Named<SourceWatch>,
         relay: Option<Arc<RelayWatch>>,
         stop: CancellationToken,
     ) -> Self {
@@ -104,7 +111,7 @@ impl Monitor {
             is_stopping: state.stop.is_cancelled(),
             database: state.database.condition(),
             sources: sources
-                .map(|(name, source)| (name.clone(), source.condition()))
+                .map(|(name, source)| (name.clone(), source.health.condition()))
                 .collect(),
             paused_sources: names(&state.unrouted, is_paused),
             paused_consumers: names(&state.consumers, is_paused),
@@ -116,6 +123,38 @@ impl Monitor {
                 .relay()
                 .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
+        }
+    }
+
+    /// The counts of each consumer, and under an empty name those of messages that no handler takes.
+    pub(crate) fn by_consumer(&self) -> impl Iterator<Item = (String, Counts)> {
+        let unrouted = Counts::sum(self.0.unrouted.iter().map(|(_, counters)| &**counters));
+        let consumers = names(&self.0.consumers, |_| true).into_iter();
+        let consumers =
+            consumers.filter_map(|name| self.consumer(&name).map(|counts| (name, counts)));
+        consumers.chain([(String::new(), unrouted)])
+    }
+
+    /// Sets the gauges of the health each second. Never ends, and may be dropped.
+    pub(crate) async fn keep_showing(&self) {
+        if !HAS_METRICS {
+            return std::future::pending().await;
+        }
+        loop {
+            let health = self.health();
+            for ((_, source), (_, condition)) in self.0.sources.iter().zip(&health.sources) {
+                source.meters.show(*condition == Condition::Up);
+            }
+            let stopped = [&health.paused_consumers, &health.failing_consumers];
+            let consumers = self.0.consumers.iter();
+            let consumers = consumers
+                .map(|(name, _)| (&**name, stopped.iter().any(|names| names.contains(name))));
+            show_health(
+                health.database == Condition::Up,
+                health.needs_attention(),
+                consumers,
+            );
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 
@@ -152,12 +191,12 @@ impl fmt::Debug for Monitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::counts::Event;
+    use crate::observe::event::Event;
 
     #[test]
     fn handlers_of_one_consumer_are_counted_together() {
         let counted = |name: &str, events: &[Event]| {
-            let counters = Counters::new(u32::MAX);
+            let counters = Counters::new(name, u32::MAX);
             events.iter().for_each(|event| counters.count(*event));
             (name.to_owned(), Arc::new(counters))
         };

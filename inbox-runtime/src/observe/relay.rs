@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use inbox_core::OutboxSize;
 
 use super::health::{Condition, Watched};
+use super::metrics::{Counter, sent_messages};
 
 /// The state of an inbox's [relay](crate::InboxBuilder::relay).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,8 +23,9 @@ pub struct RelayStatus {
     pub outbox: OutboxSize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RelayWatch {
+    meter: Counter,
     sent: AtomicU64,
     failures: AtomicU64,
     pub(crate) broker: Watched,
@@ -31,7 +33,18 @@ pub(crate) struct RelayWatch {
 }
 
 impl RelayWatch {
+    pub(crate) fn new() -> Self {
+        Self {
+            meter: sent_messages(),
+            sent: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            broker: Watched::default(),
+            size: Mutex::default(),
+        }
+    }
+
     pub(crate) fn count(&self, sent: usize, failures: usize) {
+        self.meter.increment(sent as u64);
         self.sent.fetch_add(sent as u64, Relaxed);
         self.failures.fetch_add(failures as u64, Relaxed);
     }

@@ -9,6 +9,7 @@ use inbox_core::{
     Severity, StoredRows, Tables, TransactionOptions,
 };
 use sqlx::{Connection as _, Pool};
+use sqlx_core::transaction::TransactionManager as _;
 
 use super::error::{OperatorError, Subject};
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
@@ -28,6 +29,27 @@ const TRIES: usize = 3;
 
 /// The longest name, in bytes.
 pub(super) const LONGEST_NAME: usize = 255;
+
+/// A connection that is closed unless it is [finished](Self::finish).
+pub(crate) struct Plain<Db: InboxDatabase> {
+    conn: ClosedUnlessDone<Db>,
+    /// Whether a transaction keeps it on one session behind a pooler.
+    is_pinned: bool,
+}
+
+impl<Db: InboxDatabase> Plain<Db> {
+    pub(crate) fn get(&mut self) -> &mut Db::Connection {
+        &mut self.conn.conn
+    }
+
+    pub(crate) async fn finish(mut self) -> sqlx::Result<()> {
+        if self.is_pinned {
+            Db::TransactionManager::commit(self.get()).await?;
+        }
+        self.conn.done();
+        Ok(())
+    }
+}
 
 pub(crate) struct Access<Db: InboxDatabase> {
     pool: Pool<Db>,
@@ -95,8 +117,18 @@ impl<Db: InboxDatabase> Access<Db> {
         }
     }
 
-    pub(super) fn statements(&self) -> &Db::Statements {
+    pub(crate) fn statements(&self) -> &Db::Statements {
         self.layout.statements()
+    }
+
+    /// A connection for statements that each run by themselves.
+    pub(crate) async fn connection(&self) -> sqlx::Result<Plain<Db>> {
+        let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
+        let is_pinned = Db::is_behind_pooler(self.statements());
+        if is_pinned {
+            Db::TransactionManager::begin(&mut conn.conn, None).await?;
+        }
+        Ok(Plain { conn, is_pinned })
     }
 
     /// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to

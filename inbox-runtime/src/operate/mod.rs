@@ -1,4 +1,4 @@
-//! What is done to the tables beside the way of a delivery: migrations, the purge, an operator's acts.
+//! What is done to the tables beside the way of a delivery: migrations, the purge, reports, an operator's acts.
 
 mod access;
 pub mod dead_letters;
@@ -6,6 +6,8 @@ mod error;
 mod migrate;
 pub mod outbox;
 mod purge;
+mod reporter;
+mod reports;
 pub mod stored;
 
 pub(crate) use access::{Access, release, rolled_back};
@@ -13,3 +15,5 @@ pub use error::OperatorError;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;
 pub use purge::PurgePolicy;
+pub(crate) use reporter::Reporter;
+pub(crate) use reports::Retentions;

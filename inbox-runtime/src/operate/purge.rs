@@ -1,17 +1,18 @@
 //! The task that removes what is older than the retention.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{ErrorClass, Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
 use sqlx::pool::PoolConnection;
 
+use super::reports::Retentions;
 use crate::connection::{ClosedUnlessDone, limited};
 use crate::model::{Context, out_of_range};
 use crate::wait::backoff;
 
 /// How long a batch may take before its connection is closed; its statements end earlier.
-const BATCH_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
 /// How long opening a new connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -26,7 +27,7 @@ const STEPS_BACK: u32 = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PurgePolicy {
     rows: u32,
-    pause: Duration,
+    pub(super) pause: Duration,
     interval: Duration,
 }
 
@@ -92,12 +93,83 @@ impl PurgePolicy {
     }
 }
 
+/// The way through one kind of rows, batch by batch.
+pub(super) struct Sweep {
+    rows: Expiring,
+    limit: u32,
+    from: Option<PurgePosition>,
+    examined: u64,
+    pub(super) removed: u64,
+    batches: u64,
+}
+
+pub(super) enum Swept {
+    Partly,
+    Wholly,
+    /// Another process is at it.
+    Elsewhere,
+}
+
+impl Sweep {
+    pub(super) const fn new(rows: Expiring, policy: PurgePolicy) -> Self {
+        Self {
+            rows,
+            limit: policy.rows,
+            from: None,
+            examined: 0,
+            removed: 0,
+            batches: 0,
+        }
+    }
+
+    pub(super) const fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
+        PurgeBatch {
+            rows: self.rows,
+            cutoff,
+            limit: self.limit,
+            from: self.from.as_ref(),
+        }
+    }
+
+    pub(super) fn note(&mut self, purged: Purged) -> Swept {
+        let Purged::Rows {
+            examined,
+            removed,
+            next,
+        } = purged
+        else {
+            tracing::debug!("another process is purging");
+            return Swept::Elsewhere;
+        };
+        let rows = self.rows;
+        tracing::trace!(?rows, examined, removed, "purged a batch");
+        self.examined += examined;
+        self.removed += removed;
+        self.batches += 1;
+        self.from = next;
+        // Not by what was removed: rows that are still needed lie between those that are not.
+        if examined >= self.limit.into() {
+            return Swept::Partly;
+        }
+        if self.examined > 0 {
+            tracing::info!(
+                ?rows,
+                removed = self.removed,
+                kept = self.examined - self.removed,
+                batches = self.batches,
+                "purged what is older than the retention"
+            );
+        }
+        Swept::Wholly
+    }
+}
+
 /// The task: one for each inbox, from start to shutdown.
 pub(crate) struct Purge<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
     pub(crate) policy: PurgePolicy,
     /// The rows whose retention this process knows.
-    pub(crate) rows: Vec<Expiring>,
+    pub(crate) retentions: Retentions,
 }
 
 /// Why a run ended before it was through.
@@ -144,66 +216,29 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     /// One run, after so many `tries` that came to nothing: batches until one of each kind has found nothing more.
     async fn purge(&self, tries: u32) -> Result<(), Ended> {
-        for &rows in &self.rows {
-            let (mut examined_in_all, mut removed_in_all, mut batches) = (0, 0, 0_u64);
-            let mut from = None;
+        for (&rows, &age) in &self.retentions.0 {
+            let mut sweep = Sweep::new(rows, self.policy);
             loop {
-                let Purged::Rows {
-                    examined,
-                    removed,
-                    next,
-                } = self.batch(rows, from.as_ref(), tries).await?
-                else {
-                    tracing::debug!("another process is purging");
-                    return Ok(());
-                };
-                tracing::trace!(?rows, examined, removed, "purged a batch");
-                examined_in_all += examined;
-                removed_in_all += removed;
-                batches += 1;
-                // Not by what was removed: rows that are still needed lie between those that are not.
-                if examined < u64::from(self.policy.rows) {
-                    break;
+                let purged = self.batch(&sweep, age, tries).await?;
+                match sweep.note(purged) {
+                    Swept::Partly => self
+                        .cx
+                        .pause(self.policy.pause)
+                        .await
+                        .ok_or(Ended::Stopping)?,
+                    Swept::Wholly => break,
+                    Swept::Elsewhere => return Ok(()),
                 }
-                from = next;
-                self.cx
-                    .pause(self.policy.pause)
-                    .await
-                    .ok_or(Ended::Stopping)?;
-            }
-            if examined_in_all > 0 {
-                tracing::info!(
-                    ?rows,
-                    removed = removed_in_all,
-                    kept = examined_in_all - removed_in_all,
-                    batches,
-                    "purged what is older than the retention"
-                );
             }
         }
         Ok(())
     }
 
-    async fn batch(
-        &self,
-        rows: Expiring,
-        from: Option<&PurgePosition>,
-        tries: u32,
-    ) -> Result<Purged, Ended> {
-        let age = match rows {
-            Expiring::Stored => self.cx.settings.keep_stored,
-            Expiring::Sent => self.cx.settings.keep_sent,
-            _ => self.cx.settings.retention,
-        };
+    async fn batch(&self, sweep: &Sweep, age: Duration, tries: u32) -> Result<Purged, Ended> {
         let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);
         let purging = limited(BATCH_LIMIT, "the purge", async {
             self.cx.clock.note(Db::now(&mut conn.conn).await?);
-            let batch = PurgeBatch {
-                rows,
-                cutoff: self.cx.clock.cutoff(age),
-                limit: self.policy.rows,
-                from,
-            };
+            let batch = sweep.batch(self.cx.clock.cutoff(age));
             self.cx.layout.purge(&mut conn.conn, &batch).await
         });
         let answer = self

@@ -56,7 +56,7 @@ async fn transact<Db: InboxDatabase>(
 
 /// Gives every message of a group an outcome, whatever becomes of the transaction.
 async fn process<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, mut group: Group<Db>) -> Jobs<Db> {
-    let span = group.span();
+    let span = group.span(worker.cx);
     let pass = async {
         let outcome = match resume(worker, &mut group).await {
             Some(outcome) => outcome,

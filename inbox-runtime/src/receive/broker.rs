@@ -9,7 +9,7 @@ use super::demands::Demands;
 use super::prefetch::Prefetch;
 use super::routing;
 use crate::model::{Context, Route};
-use crate::observe::Watched;
+use crate::observe::SourceWatch;
 use crate::wait::backoff;
 
 /// How long a source may take to open, and to stop delivering.
@@ -20,7 +20,7 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) source: Box<dyn Source>,
     pub(crate) route: Route<Db>,
     pub(crate) demands: Demands,
-    pub(crate) health: Arc<Watched>,
+    pub(crate) watch: Arc<SourceWatch>,
 }
 
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
@@ -33,13 +33,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let (what, error) = match opened {
                 Err(error) => ("the source cannot be opened; trying again", error),
                 Ok((assignment, route)) => {
-                    match Self::receive(&cx, assignment, route, &mut tries).await {
+                    match self.receive(&cx, assignment, route, &mut tries).await {
                         Ok(()) => return,
                         Err(error) => ("the source was lost; opening it again", error),
                     }
                 }
             };
-            self.health.note_down(&error);
+            self.watch.health.note_down(&error);
             tracing::warn!(
                 source = %self.route.source,
                 system = self.route.system,
@@ -66,7 +66,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             }
             let assignment = self.source.open(cx.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
-            self.health.note_up();
+            self.watch.health.note_up();
             Ok((assignment, Arc::new(self.route.with(learned.capabilities))))
         };
         let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
@@ -75,6 +75,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
 
     /// Queues what the assignment delivers until it is lost, or until the shutdown.
     async fn receive(
+        &self,
         cx: &Context<Db>,
         mut assignment: Assignment,
         route: Arc<Route<Db>>,
@@ -82,10 +83,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
     ) -> Result<(), SourceError> {
         // Of this assignment alone: what an earlier one left behind is void, and may linger.
         let prefetch = Prefetch::new(cx.prefetch);
+        self.watch.meters.follow(&prefetch.slots);
         // The source is asked even while every slot is taken: that is how its loss is noticed.
         while let Some(next) = cx.unless_stopped(assignment.deliveries.next()).await {
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
+            self.watch.meters.consumed.increment(1);
             // Here, because the only worker may be the one that has the copy.
             if route.capabilities.peer == Peer::Client
                 && routing::is_in_work(cx, &route, &delivery.envelope)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(super) struct Prefetch {
-    slots: Arc<Semaphore>,
+    pub(super) slots: Arc<Semaphore>,
     size: u32,
 }
 

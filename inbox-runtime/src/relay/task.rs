@@ -39,7 +39,7 @@ impl Relay {
     pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables) -> Self {
         Self {
             sender: Sender::new(publisher),
-            watch: Arc::default(),
+            watch: Arc::new(RelayWatch::new()),
             writes: application_writes(tables),
         }
     }

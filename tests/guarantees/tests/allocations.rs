@@ -132,6 +132,7 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let source = Prepared::of(messages);
     let acks = Arc::clone(&source.acks);
     let inbox = Inbox::builder(pool.clone())
+        .report_interval(None)
         .source("orders", source)
         .register(charge::handler())
         .concurrency(1)

@@ -84,6 +84,7 @@ impl Case {
             broker.publish("orders", self.message(n));
         }
         let inbox = Inbox::builder(pool.clone())
+            .report_interval(None)
             .source("orders", broker.queue("orders"))
             .register(charge::handler())
             .ignore(["OrderSeen"])

@@ -1,5 +1,7 @@
 //! Claims on MariaDB and MySQL: one insert for each, because a duplicate fails the whole statement.
 
+use std::time::Duration;
+
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::Statements;
@@ -9,6 +11,7 @@ use crate::db::claim::{
     BY_KEY, CLAIM_COLUMNS, Claim, ClaimKey, Claimed, Claiming, Claims, Existing, history_columns,
     read_history,
 };
+use crate::db::dialect::age;
 use crate::db::driver::{Row, run};
 use crate::db::errors::garbled;
 use crate::db::session::Sessions as _;
@@ -52,11 +55,13 @@ impl Claiming for MySql {
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Existing>> {
         let mut existing = Vec::with_capacity(keys.len());
+        let columns = format!("payload_hash, {}", age::<Self>("received_at"));
         for key in keys {
-            existing.push(match read(conn, statements, *key, "payload_hash").await? {
+            existing.push(match read(conn, statements, *key, &columns).await? {
                 None => Existing::Absent,
                 Some(row) => Existing::Claim {
                     payload_hash: row.optional_bytes(0)?,
+                    age: Duration::from_micros(row.integer(1)?),
                 },
             });
         }

@@ -26,6 +26,12 @@ impl Dialect for MySql {
         &statements.tables
     }
 
+    fn size_of(_table: &str) -> String {
+        "SELECT CAST(TABLE_ROWS AS SIGNED), CAST(DATA_LENGTH + INDEX_LENGTH AS SIGNED) \
+         FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2"
+            .to_owned()
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!("UTC_TIMESTAMP(6) + INTERVAL {microseconds} MICROSECOND")
     }

@@ -11,7 +11,7 @@ use crate::db::driver::{Query, run};
 use crate::db::migrate::{Files, MigrationError, migrator};
 use crate::tables::Tables;
 
-const FILES: Files = [
+pub(super) const FILES: Files = [
     include_str!("../../../migrations/mysql/0001_inbox.sql"),
     include_str!("../../../migrations/mysql/0002_messages.sql"),
     include_str!("../../../migrations/mysql/0003_waking.sql"),
@@ -20,6 +20,7 @@ const FILES: Files = [
     include_str!("../../../migrations/mysql/0006_answers.sql"),
     include_str!("../../../migrations/mysql/0007_outbox.sql"),
     include_str!("../../../migrations/mysql/0008_steps.sql"),
+    include_str!("../../../migrations/mysql/0009_reports.sql"),
 ];
 
 /// How many seconds a migration waits for another one.

@@ -34,6 +34,8 @@ impl InboxDatabase for MySql {
         Isolation::Serializable,
     ];
 
+    const MIGRATIONS: &[&str] = &migrate::FILES;
+
     async fn migrate(conn: &mut MySqlConnection, tables: &Tables) -> Result<(), MigrationError> {
         migrate::migrate(conn, tables).await
     }

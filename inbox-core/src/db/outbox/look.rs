@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::rows::{OutboxRows, OutboxState, age, is_due};
-use crate::db::dialect::{Dialect, has_id, list};
+use super::rows::{OutboxRows, OutboxState, is_due};
+use crate::db::dialect::{Dialect, age, count_up_to, has_id, list};
 use crate::db::driver::{Answers, one_row};
 use crate::db::time::moment;
 
@@ -19,7 +19,7 @@ pub struct Look {
 }
 
 /// How many messages the outbox has not sent. Each count stops at [`OutboxSize::MOST`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct OutboxSize {
     /// No relay has come to them yet.
@@ -63,8 +63,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         use OutboxState::{Dead, Delayed, Pending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
         let counts = list([Pending, Delayed, Waiting, Dead], |state| {
-            let (rows, most) = (rows(state), OutboxSize::MOST);
-            format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {most}) AS counted)")
+            count_up_to(OutboxSize::MOST, &rows(state))
         });
         let ages = list([Pending, Waiting], |state| {
             format!(

@@ -66,7 +66,7 @@ impl RoundBegin {
 fn lock_name<Db: Dialect>(statements: &Db::Statements) -> String {
     format!(
         "relay of {}",
-        Db::table_names(statements).outbox_unqualified
+        Db::table_names(statements).plain.outbox_name()
     )
 }
 
@@ -151,10 +151,4 @@ impl<Db: Dialect> fmt::Debug for OutboxRows<'_, Db> {
 /// The condition for a row that is delayed or has failed, and whose time has come.
 pub(super) fn is_due<Db: Dialect>() -> String {
     Db::has_come("next_attempt_at", Db::CURRENT_TIME)
-}
-
-/// The microseconds since a time.
-pub(super) fn age<Db: Dialect>(time: &str) -> String {
-    let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
-    format!("({now}) - ({then})")
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use super::rows::{OutboxRows, OutboxState, age, is_due};
-use crate::db::dialect::{Dialect, has_id};
+use super::rows::{OutboxRows, OutboxState, is_due};
+use crate::db::dialect::{Dialect, age, has_id};
 use crate::db::driver::{Query, Row};
 use crate::message::{Envelope, InvalidDocument};
 

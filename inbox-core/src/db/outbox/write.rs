@@ -22,7 +22,7 @@ impl OutboxName {
         let tables = Db::table_names(statements);
         Self {
             quoted: tables.outbox.clone(),
-            plain: tables.outbox_unqualified.clone(),
+            plain: tables.plain.outbox_name().to_owned(),
         }
     }
 

@@ -229,9 +229,14 @@ fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) {
 fn read_existing(keys: &[ClaimKey<'_>], rows: &[Row<Postgres>]) -> Option<Vec<Existing>> {
     let read = |row| match text_of(row) {
         "absent" => Some(Existing::Absent),
-        other => other.strip_prefix("exists ").map(|hash| Existing::Claim {
-            payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
-        }),
+        other => {
+            let (seconds, hash) = other.strip_prefix("exists ")?.split_once(' ')?;
+            Some(Existing::Claim {
+                payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
+                age: Duration::try_from_secs_f64(seconds.parse().unwrap_or(0.0))
+                    .unwrap_or_default(),
+            })
+        }
     };
     rows.get(..keys.len())?.iter().map(read).collect()
 }

@@ -56,6 +56,12 @@ impl Dialect for Postgres {
         Some(literals::text(text).to_string())
     }
 
+    fn size_of(_table: &str) -> String {
+        "SELECT reltuples::bigint, pg_total_relation_size(pg_class.oid) FROM pg_class \
+         JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE nspname = $1 AND relname = $2"
+            .to_owned()
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!("now() + {microseconds} * interval '1 microsecond'")
     }

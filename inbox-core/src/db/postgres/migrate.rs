@@ -5,7 +5,7 @@ use sqlx::{PgConnection, Postgres};
 use crate::db::migrate::{Files, MigrationError, migrator};
 use crate::tables::Tables;
 
-const FILES: Files = [
+pub(super) const FILES: Files = [
     include_str!("../../../migrations/postgres/0001_inbox.sql"),
     include_str!("../../../migrations/postgres/0002_messages.sql"),
     include_str!("../../../migrations/postgres/0003_waking.sql"),
@@ -14,6 +14,7 @@ const FILES: Files = [
     include_str!("../../../migrations/postgres/0006_answers.sql"),
     include_str!("../../../migrations/postgres/0007_outbox.sql"),
     include_str!("../../../migrations/postgres/0008_steps.sql"),
+    include_str!("../../../migrations/postgres/0009_reports.sql"),
 ];
 
 pub(super) async fn migrate(

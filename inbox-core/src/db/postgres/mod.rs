@@ -46,6 +46,8 @@ impl InboxDatabase for Postgres {
         Isolation::Serializable,
     ];
 
+    const MIGRATIONS: &[&str] = &migrate::FILES;
+
     async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
         migrate::migrate(conn, tables).await
     }

@@ -142,12 +142,13 @@ fn history(statements: &Statements, id_type: &str, ids: &str, are_leased: bool) 
     )
 }
 
-/// Returns `exists HASH` or `absent` for each id. For a join the planner would scan the table.
+/// Returns `exists SECONDS HASH` or `absent` for each id. For a join the planner would scan the table.
 fn existing(statements: &Statements) -> String {
     format!(
         "(text[], text) AS \
          SELECT concat({UNLOCK}, COALESCE( \
-             (SELECT concat('exists ', encode(payload_hash, 'hex')) FROM {processed} \
+             (SELECT concat('exists ', date_part('epoch', now() - received_at), ' ', encode(payload_hash, 'hex')) \
+              FROM {processed} \
               WHERE message_id = asked.id AND consumer_name = $2 AND {NO_TABLE_SCAN}), \
              'absent')) \
          FROM unnest((SELECT $1)) WITH ORDINALITY AS asked (id, position) ORDER BY position",

@@ -140,7 +140,7 @@ impl Notifying for Postgres {
         listener.eager_reconnect(false);
         let stored = channel(&statements.tables.messages);
         // Without its schema, which an application's transaction does not know.
-        let outbox = channel(&statements.tables.outbox_unqualified);
+        let outbox = channel(statements.tables.plain.outbox_name());
         listener.listen_all([&*stored, &*outbox]).await?;
         heard(Heard::Listening);
         while let Some(notification) = listener.try_recv().await? {

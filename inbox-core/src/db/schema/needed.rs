@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 8] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -201,6 +201,19 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 8
         expires_by: Some("written_at"),
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
+    let reports = Needed {
+        name: tables.reports_name(),
+        columns: vec![
+            ("kind", Id(32), Always),
+            ("name", Id(255), Always),
+            ("report", HEADERS, Always),
+            ("written_at", Time, Always),
+            ("expires_at", Time, Always),
+        ],
+        keys: &[&["kind", "name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
     [
         claims,
         dead_letters,
@@ -210,5 +223,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 8
         replays,
         outbox,
         steps,
+        reports,
     ]
 }

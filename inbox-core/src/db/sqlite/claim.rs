@@ -1,6 +1,7 @@
 //! Claims on SQLite: with one writer nothing races, so the insert itself returns the messages' history.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
@@ -11,6 +12,7 @@ use crate::db::claim::{
     history_columns, read_history,
 };
 use crate::db::dialect::TableNames;
+use crate::db::dialect::age;
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
 
@@ -53,9 +55,11 @@ impl Claiming for Sqlite {
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Existing>> {
         let mut found = HashMap::with_capacity(keys.len());
-        for row in select(conn, statements, "message_id, payload_hash", keys).await? {
+        let columns = format!("message_id, payload_hash, {}", age::<Self>("received_at"));
+        for row in select(conn, statements, &columns, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
-            found.insert(row.text(0)?, Existing::Claim { payload_hash });
+            let age = Duration::from_micros(row.integer(2)?);
+            found.insert(row.text(0)?, Existing::Claim { payload_hash, age });
         }
         let answers = keys.iter().map(|key| found.remove(key.message_id));
         Ok(answers

@@ -29,6 +29,15 @@ impl Dialect for Sqlite {
         &statements.tables
     }
 
+    // SQLite keeps no estimate, so this reads the table.
+    fn size_of(table: &str) -> String {
+        format!(
+            "SELECT (SELECT count(*) FROM {table}), \
+             sum((SELECT pgsize FROM dbstat($1, TRUE) WHERE dbstat.name = part.name)) \
+             FROM sqlite_schema AS part WHERE tbl_name = $2"
+        )
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!(
             "strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {microseconds} / 1e6))"

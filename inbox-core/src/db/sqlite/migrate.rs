@@ -5,7 +5,7 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use crate::db::migrate::{Files, MigrationError, migrator};
 use crate::tables::Tables;
 
-const FILES: Files = [
+pub(super) const FILES: Files = [
     include_str!("../../../migrations/sqlite/0001_inbox.sql"),
     include_str!("../../../migrations/sqlite/0002_messages.sql"),
     include_str!("../../../migrations/sqlite/0003_waking.sql"),
@@ -14,6 +14,7 @@ const FILES: Files = [
     include_str!("../../../migrations/sqlite/0006_answers.sql"),
     include_str!("../../../migrations/sqlite/0007_outbox.sql"),
     include_str!("../../../migrations/sqlite/0008_steps.sql"),
+    include_str!("../../../migrations/sqlite/0009_reports.sql"),
 ];
 
 pub(super) async fn migrate(

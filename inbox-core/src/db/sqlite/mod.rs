@@ -26,6 +26,8 @@ impl InboxDatabase for Sqlite {
     const COMMITS_ASYNCHRONOUSLY: bool = false;
     const ISOLATION_LEVELS: &[Isolation] = &[Isolation::ReadCommitted];
 
+    const MIGRATIONS: &[&str] = &migrate::FILES;
+
     async fn migrate(conn: &mut SqliteConnection, tables: &Tables) -> Result<(), MigrationError> {
         migrate::migrate(conn, tables).await
     }

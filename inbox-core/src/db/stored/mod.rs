@@ -16,6 +16,7 @@ pub(super) mod receipt;
 mod replay;
 mod rows;
 mod selection;
+mod waiting;
 
 pub use dead::StoppedAggregate;
 pub use lease::{Ending, Lease, LeaseTerms, LeasedMessage};
@@ -26,4 +27,5 @@ pub use poll::Poll;
 pub use receipt::{Known, Received};
 pub use replay::{ReplayRecord, ReplayRequest};
 pub use rows::StoredRows;
-pub use selection::{Ended, RowKey, Scan, Selection, StoredContent};
+pub use selection::{Ended, RowKey, Scan, Selection, StoredContent, StoredEntry};
+pub use waiting::{Sleepers, WaitingEntry};

@@ -165,7 +165,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     where
         'c: 'a,
     {
-        let messages = &Db::table_names(self.statements).messages_unqualified;
-        Query::new(text).id(id).id(messages.as_str())
+        let messages = Db::table_names(self.statements).plain.messages_name();
+        Query::new(text).id(id).id(messages)
     }
 }

@@ -7,7 +7,7 @@ use super::rows::StoredRows;
 use crate::db::claim::{ClaimKey, storable};
 use crate::db::dialect::{Dialect, has_id, list};
 use crate::db::driver::{Query, Row};
-use crate::db::time::microseconds;
+use crate::db::time::{microseconds, moment};
 use crate::message::{Envelope, InvalidDocument};
 
 /// How many ids one statement of a scan covers, so that no plan can make it read the whole table.
@@ -15,6 +15,9 @@ const WINDOW: i64 = 10_000;
 
 /// The columns that [`RowKey::read`] expects.
 const KEY: &str = "id, consumer_name, message_id, ordering_key";
+
+/// A row that was parked or a dead letter first has no time of receipt.
+const RECEIVED: &str = "COALESCE(received_at, stored_at)";
 
 /// Which stored messages are meant: all conditions hold together.
 ///
@@ -169,8 +172,7 @@ impl<'a> Scan<'a> {
             });
             conditions += &format!(" AND {column} IN ({parameters})");
         }
-        // A row that was parked or a dead letter first has no time of receipt.
-        let received = Db::epoch_microseconds("COALESCE(received_at, stored_at)");
+        let received = Db::epoch_microseconds(RECEIVED);
         // Set with the status, whereas `done_at` can come later.
         let ended = Db::epoch_microseconds("next_attempt_at");
         conditions.extend(
@@ -225,6 +227,17 @@ impl RowKey {
     }
 }
 
+/// A stored message that has ended, as it is listed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredEntry {
+    /// Who it is.
+    pub key: RowKey,
+    /// Its type.
+    pub message_type: Option<String>,
+    /// By the database's clock.
+    pub received_at: SystemTime,
+}
+
 /// What a handler gets of a stored message.
 #[derive(Debug)]
 pub struct StoredContent {
@@ -244,6 +257,24 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .await?;
         scan.through = row.integer(1)?;
         row.integer(0)
+    }
+
+    /// The last rows of a scan, the latest first.
+    pub async fn latest(&mut self, scan: &Scan<'_>, most: u32) -> sqlx::Result<Vec<StoredEntry>> {
+        let columns = format!("{KEY}, message_type, {}", Db::epoch_microseconds(RECEIVED));
+        let select = scan.query::<Db>(
+            &columns,
+            self.table,
+            &format!("ORDER BY id DESC LIMIT {most}"),
+        );
+        let read = |row: &Row<Db>| {
+            Ok(StoredEntry {
+                key: RowKey::read(row)?,
+                message_type: row.optional_text(4)?,
+                received_at: moment(row.integer(5)?),
+            })
+        };
+        select.all(self.conn).await?.iter().map(read).collect()
     }
 
     /// The next rows of a scan. None, and only that, means that it is through.

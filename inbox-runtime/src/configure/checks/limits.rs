@@ -23,6 +23,9 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
         out_of_range("keep_sent", settings.keep_sent, ms(0), LONGEST_RETENTION),
         out_of_range("grace", settings.grace, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
+        settings
+            .report_interval
+            .and_then(|interval| out_of_range("report_interval", interval, ms(100), minutes(1))),
         out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
         out_of_range("longest_delay_in_memory", in_memory, ms(1), hours(24)),
     ];

@@ -39,8 +39,23 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// A database error.
     pub async fn count(&self, query: &DeadLetterQuery) -> Result<u64, OperatorError> {
+        self.count_up_to(query, u64::MAX).await
+    }
+
+    /// Like [`count`](Self::count), and stops at `most`, so that it is quick however many there are.
+    ///
+    /// # Errors
+    ///
+    /// A database error.
+    pub async fn count_up_to(
+        &self,
+        query: &DeadLetterQuery,
+        most: u64,
+    ) -> Result<u64, OperatorError> {
         self.access
-            .read(|conn, statements| Box::pin(Db::count_dead_letters(conn, statements, query)))
+            .read(|conn, statements| {
+                Box::pin(Db::count_dead_letters(conn, statements, query, most))
+            })
             .await
     }
 

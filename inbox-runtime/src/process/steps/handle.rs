@@ -22,7 +22,12 @@ pub(crate) async fn handle<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Abort<Db>> {
     let handled = if let Some(begun) = begun {
         let (_, member) = group.first();
-        session.set_cause(Some((&member.id, &member.job.envelope)));
+        let (envelope, traces) = (&member.job.envelope, &worker.cx.traces);
+        session.set_cause(Some((
+            &member.id,
+            envelope,
+            &traces.current(&envelope.headers),
+        )));
         let called;
         (session, called) = Box::pin(begun.finish(worker.cx, session))
             .await
@@ -118,7 +123,7 @@ async fn call_with_each<Db: InboxDatabase>(
         let span = if is_single {
             Span::none()
         } else {
-            member.span(handler)
+            member.span(cx, handler)
         };
         let message = [member.incoming(cx, handler)];
         let called = call(cx, handler, session, &message).instrument(span).await;
@@ -156,10 +161,13 @@ pub(crate) async fn call<Db: InboxDatabase>(
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
 ) -> Result<Option<Answer>, Unhandled> {
-    session.set_cause(match messages {
-        [one] if handler.spec.batch.is_none() => Some((one.id(), one.envelope())),
-        _ => None,
-    });
+    match messages {
+        [one] if handler.spec.batch.is_none() => {
+            let trace = cx.traces.current(&one.envelope().headers);
+            session.set_cause(Some((one.id(), one.envelope(), &trace)));
+        }
+        _ => session.set_cause(None),
+    }
     let running = async { handler.function.call(messages, session.tx()).await };
     let ended = supervise(cx, handler.spec.timeout, running).await;
     judge(ended, session, messages.len())

@@ -74,7 +74,7 @@ fn compare<Db: InboxDatabase>(
         .filter(|member| member.is_duplicate())
     {
         let key = member.key(&group.handler);
-        let Some(Existing::Claim { payload_hash }) = existing.next() else {
+        let Some(Existing::Claim { payload_hash, age }) = existing.next() else {
             tracing::warn!(
                 consumer = key.consumer,
                 message_id = key.message_id,
@@ -83,6 +83,8 @@ fn compare<Db: InboxDatabase>(
             member.leave(Retry::Infrastructure(None));
             continue;
         };
+        let meters = &group.handler.counters.meters;
+        meters.note_duplicate(age, cx.settings.retention);
         if !PayloadHash::of(&member.job.envelope.payload).contradicts(payload_hash.as_deref()) {
             continue;
         }

@@ -157,14 +157,15 @@ impl<Db: InboxDatabase> Member<Db> {
         }
     }
 
-    pub(crate) fn span(&self, handler: &Registered<Db>) -> tracing::Span {
-        tracing::info_span!(
+    pub(crate) fn span(&self, cx: &Context<Db>, handler: &Registered<Db>) -> tracing::Span {
+        let span = tracing::info_span!(
             "inbox.process",
             "messaging.system" = self.job.route.system,
             "messaging.message.id" = self.id.as_str(),
             "messaging.consumer.group.name" = handler.consumer.as_str(),
             source = self.job.route.source.as_str(),
-        )
+        );
+        cx.traces.continued(&self.job.envelope.headers, span)
     }
 }
 
@@ -225,9 +226,9 @@ impl<Db: InboxDatabase> Group<Db> {
     }
 
     /// A single message has its span for the whole pass; several have theirs while they are handled.
-    pub(crate) fn span(&self) -> tracing::Span {
+    pub(crate) fn span(&self, cx: &Context<Db>) -> tracing::Span {
         match self.members.as_slice() {
-            [single] => single.span(&self.handler),
+            [single] => single.span(cx, &self.handler),
             _ => tracing::Span::none(),
         }
     }
@@ -244,6 +245,8 @@ impl<Db: InboxDatabase> Group<Db> {
                 self.handler
                     .recovery
                     .note_success(member.counted().attempts);
+                let meters = &self.handler.counters.meters;
+                meters.note_processed(self.begun, member.job.envelope.published_at);
             }
             record(&mut member.job, Some(&member.id), outcome);
             member.job

@@ -62,7 +62,7 @@ on_each_database! {
         assert_eq!(count(tables.attempts_name()).await, 2);
         assert_eq!(count(tables.messages_name()).await, 0);
         assert_eq!(count(tables.replays_name()).await, 0);
-        assert_eq!(count(tables.migrations_name()).await, 8);
+        assert_eq!(count(tables.migrations_name()).await, 9);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -82,6 +82,7 @@ on_each_database! {
             .replays("Noch einmal")
             .outbox("Out Box")
             .steps("Schritt für Schritt")
+            .reports("Wer war’s")
             .migrations("In Box 2");
         used(tables, quoted::<Db>).await;
     }
@@ -127,7 +128,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_can_have_tables_of_the_default_names_of_its_own() {
         let sandbox = Db::fresh(10).await;
-        let tables = Tables::default().processed("mine").dead_letters("mine_dead").attempts("mine_attempts").messages("mine_messages").outbox("mine_outbox").steps("mine_steps").migrations("mine_migrations");
+        let tables = Tables::default().processed("mine").dead_letters("mine_dead").attempts("mine_attempts").messages("mine_messages").outbox("mine_outbox").steps("mine_steps").reports("mine_reports").migrations("mine_migrations");
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         let broker = MemoryBroker::new();
         let inbox = |tables| {

@@ -1,0 +1,134 @@
+//! What inboxes leave for operators: documents under a kind and a name.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::dialect::Dialect;
+use super::driver::{Query, changed};
+use super::time::moment;
+
+/// A kind of document. Other versions read it too, so fields are only added, and with a default.
+pub trait Report: Serialize + DeserializeOwned {
+    /// Its word in the table.
+    const KIND: &'static str;
+}
+
+/// A document with its row.
+#[derive(Debug, Clone)]
+pub struct Filed<R> {
+    /// What it is filed under.
+    pub name: String,
+    /// By the database's clock.
+    pub written_at: SystemTime,
+    /// The document.
+    pub report: R,
+}
+
+/// The table of reports on one connection. Each method runs by itself, and fails with what the database answers.
+pub struct ReportRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    table: &'c str,
+}
+
+impl<'c, Db: Dialect> ReportRows<'c, Db> {
+    /// The table on this connection.
+    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).reports;
+        Self { conn, table }
+    }
+
+    /// Writes a document, in place of the one with its name.
+    pub async fn put<R: Report + Sync>(
+        &mut self,
+        name: &str,
+        report: &R,
+        lifetime: Duration,
+    ) -> sqlx::Result<()> {
+        let json =
+            serde_json::to_string(report).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        self.upsert(R::KIND, name, &json, lifetime, "TRUE").await
+    }
+
+    /// Answers `true` to one of those who ask for a document that has expired: that one is to renew it.
+    pub async fn take_turn<R: Report>(&mut self, name: &str, time: Duration) -> sqlx::Result<bool> {
+        self.upsert(R::KIND, name, "null", Duration::ZERO, "FALSE")
+            .await?;
+        // A time far ahead comes from a clock that has been set back since.
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET written_at = {now}, expires_at = {} \
+             WHERE kind = $1 AND name = $2 AND (expires_at <= {now} OR written_at > {})",
+            self.table,
+            Db::now_plus("$3"),
+            Db::now_plus("60000000"),
+            now = Db::CURRENT_TIME,
+        ));
+        let update = update.id(R::KIND).id(name).integer(time.as_micros());
+        Ok(update.execute(self.conn).await? > 0)
+    }
+
+    /// The documents of a kind, the latest first. Those that this version cannot read are left out.
+    pub async fn all<R: Report>(&mut self, most: u32) -> sqlx::Result<Vec<Filed<R>>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT name, {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {most}",
+            Db::epoch_microseconds("written_at"),
+            self.table,
+        ));
+        let mut all = Vec::new();
+        for row in select.id(R::KIND).all(self.conn).await? {
+            if let Ok(report) = serde_json::from_slice(&row.bytes(2)?) {
+                let (name, written_at) = (row.text(0)?, moment(row.integer(1)?));
+                all.push(Filed {
+                    name,
+                    written_at,
+                    report,
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Deletes the documents of these kinds that have expired.
+    pub async fn remove_expired(&mut self, kinds: &[&str]) -> sqlx::Result<()> {
+        let (table, kinds, now) = (self.table, kinds.join("', '"), Db::CURRENT_TIME);
+        let delete =
+            format!("DELETE FROM {table} WHERE kind IN ('{kinds}') AND expires_at < {now}");
+        changed::<Db>(self.conn, delete).await.map(drop)
+    }
+
+    async fn upsert(
+        &mut self,
+        kind: &str,
+        name: &str,
+        json: &str,
+        lifetime: Duration,
+        replaces_if: &str,
+    ) -> sqlx::Result<()> {
+        let changes = [
+            ("report", "excluded.report"),
+            ("written_at", "excluded.written_at"),
+            ("expires_at", "excluded.expires_at"),
+        ];
+        let upsert = Query::<Db>::new(format!(
+            "INSERT INTO {} (kind, name, report, written_at, expires_at) VALUES ($1, $2, $3, {}, {}) {}",
+            self.table,
+            Db::CURRENT_TIME,
+            Db::now_plus("$4"),
+            Db::on_conflict(self.table, "kind, name", &changes, replaces_if),
+        ));
+        let upsert = upsert
+            .id(kind)
+            .id(name)
+            .text(json)
+            .integer(lifetime.as_micros());
+        upsert.execute(self.conn).await.map(drop)
+    }
+}
+
+impl<Db: Dialect> fmt::Debug for ReportRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReportRows").field(&self.table).finish()
+    }
+}

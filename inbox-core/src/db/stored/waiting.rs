@@ -1,0 +1,129 @@
+//! What an operator sees of the messages that wait for their next attempt, and how their delay is ended.
+
+use std::time::SystemTime;
+
+use super::rows::{AT_ONCE, StoredRows};
+use crate::db::claim::KEY_COLUMNS;
+use crate::db::dialect::{Dialect, count_up_to, has_id};
+use crate::db::driver::Query;
+use crate::db::time::moment;
+
+/// A message that waits for its next attempt or its time, or is due.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaitingEntry {
+    /// The number by which an operator names it.
+    pub id: i64,
+    /// Whom it waits for; empty if that is whoever takes its type.
+    pub consumer: String,
+    /// The id under which that consumer claims it.
+    pub message_id: String,
+    /// The aggregate that waits behind it.
+    pub ordering_key: Option<String>,
+    /// How often it has failed.
+    pub attempts: u32,
+    /// When it is due.
+    pub next_attempt_at: SystemTime,
+    /// Why it failed the last time.
+    pub failure: Option<String>,
+}
+
+/// Which of them are meant: all conditions hold together.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Sleepers {
+    /// Those of one consumer.
+    pub consumer: Option<String>,
+    /// The one with this number.
+    pub id: Option<i64>,
+}
+
+impl Sleepers {
+    /// The condition, with the consumer as `$1`.
+    fn condition(&self) -> String {
+        let id = self
+            .id
+            .map(|id| format!(" AND id = {id}"))
+            .unwrap_or_default();
+        format!("status = 'pending' AND ($1 IS NULL OR consumer_name = $1){id}")
+    }
+
+    fn query<Db: Dialect>(&self, text: String) -> Query<'_, Db> {
+        Query::new(text).id(self.consumer.as_deref()).uncached()
+    }
+}
+
+/// The condition for a row whose delay may be ended. A time that its message names itself stays.
+fn is_delayed<Db: Dialect>() -> String {
+    let now = Db::CURRENT_TIME;
+    format!(
+        "status = 'pending' AND next_attempt_at > {now} AND (not_before IS NULL OR not_before <= {now})"
+    )
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Lists them by consumer, the next first.
+    pub async fn waiting(
+        &mut self,
+        which: &Sleepers,
+        most: u32,
+    ) -> sqlx::Result<Vec<WaitingEntry>> {
+        let select = which.query::<Db>(format!(
+            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure \
+             FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS}) \
+             WHERE {condition} ORDER BY consumer_name, next_attempt_at, id LIMIT {most}",
+            due = Db::epoch_microseconds("next_attempt_at"),
+            messages = self.table,
+            attempts = Db::table_names(self.statements).attempts,
+            condition = which.condition(),
+        ));
+        let mut entries = Vec::new();
+        for row in select.all(self.conn).await? {
+            entries.push(WaitingEntry {
+                id: row.integer(0)?,
+                consumer: row.text(1)?,
+                message_id: row.text(2)?,
+                ordering_key: row.optional_text(3)?,
+                attempts: row.integer(4)?,
+                next_attempt_at: moment(row.integer(5)?),
+                failure: row.optional_text(6)?.filter(|failure| !failure.is_empty()),
+            });
+        }
+        Ok(entries)
+    }
+
+    /// Counts those that [`end_delays`](Self::end_delays) would take.
+    pub async fn count_delayed(&mut self, which: &Sleepers) -> sqlx::Result<u64> {
+        let rows = format!(
+            "{} WHERE {} AND {}",
+            self.table,
+            which.condition(),
+            is_delayed::<Db>()
+        );
+        let select = which.query::<Db>(format!("SELECT {}", count_up_to(u32::MAX.into(), &rows)));
+        select.one(self.conn).await?.integer(0)
+    }
+
+    /// Makes a thousand of them due now, of those behind the row `after`. Returns how many, and the last.
+    pub async fn end_delays(
+        &mut self,
+        which: &Sleepers,
+        after: i64,
+    ) -> sqlx::Result<(usize, Option<i64>)> {
+        let select = which.query::<Db>(format!(
+            "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {AT_ONCE}",
+            self.table,
+            which.condition(),
+            is_delayed::<Db>(),
+        ));
+        let rows = select.all(self.conn).await?;
+        let ids: Vec<i64> = rows
+            .iter()
+            .map(|row| row.integer(0))
+            .collect::<Result<_, _>>()?;
+        let (last, due) = (
+            ids.last().copied(),
+            format!("next_attempt_at = {}", Db::CURRENT_TIME),
+        );
+        let rows = format!("{} AND {}", has_id(ids), is_delayed::<Db>());
+        Ok((self.update(&due, &rows).await?, last))
+    }
+}

@@ -1,0 +1,209 @@
+//! Measures the tables: what waits in them, and how large they are. Counts are bounded, and nothing is locked.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::claim::{BY_KEY, ClaimKey};
+use super::dialect::{Dialect, TableNames, age, count_up_to};
+use super::driver::{Query, one_row};
+use super::outbox::{OutboxRows, OutboxSize};
+use super::retention::{Expiring, is_needed};
+use super::time::microseconds;
+
+/// Where counting stops.
+const MOST: u64 = OutboxSize::MOST;
+
+/// Among how many rows the oldest is looked for.
+const SAMPLE: u64 = 10_000;
+
+/// What is not finished. Each count stops at [`OutboxSize::MOST`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Unfinished {
+    /// Open ones.
+    pub dead_letters: u64,
+    /// Messages that wait for their attempt, their time or their turn.
+    pub waiting: u64,
+    /// For how long the oldest of them has been overdue or failing.
+    pub oldest_waiting: Duration,
+    /// Aggregates that wait behind a dead letter.
+    pub stopped_aggregates: u64,
+    /// What is not sent.
+    pub outbox: OutboxSize,
+}
+
+/// One table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableSize {
+    /// Without its schema.
+    pub name: String,
+    /// Counted up to [`OutboxSize::MOST`]; beyond that the database's estimate.
+    pub rows: u64,
+    /// With its indexes.
+    pub bytes: u64,
+    /// Which of its rows expire.
+    pub expiring: Option<Expiring>,
+    /// The age of the oldest row that nothing but its retention keeps.
+    pub oldest: Option<Duration>,
+}
+
+/// The tables on one connection. Every method fails with what the database answers.
+pub struct SurveyRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    statements: &'c Db::Statements,
+    tables: &'c TableNames,
+}
+
+impl<'c, Db: Dialect> SurveyRows<'c, Db> {
+    /// The tables on this connection.
+    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let tables = Db::table_names(statements);
+        Self {
+            conn,
+            statements,
+            tables,
+        }
+    }
+
+    /// Counts what is not finished.
+    pub async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
+        let TableNames {
+            messages,
+            attempts,
+            dead_letters,
+            ..
+        } = self.tables;
+        // The condition of the index of aggregates.
+        let in_aggregate = |status| {
+            format!(
+                "{messages} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'"
+            )
+        };
+        let counts = [
+            format!("{dead_letters} WHERE replayed_at IS NULL"),
+            format!("{messages} WHERE status = 'pending'"),
+            in_aggregate("waiting"),
+            in_aggregate("stopped"),
+        ];
+        let select = format!(
+            "SELECT {counts}, (SELECT {age} FROM ( \
+                 SELECT COALESCE(not_before, received_at, \
+                     (SELECT first_failed_at FROM {attempts} AS failed \
+                      WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
+                     stored_at) AS since \
+                 FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample)",
+            counts = counts.map(|rows| count_up_to(MOST, &rows)).join(", "),
+            age = age::<Db>("min(since)"),
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        Ok(Unfinished {
+            dead_letters: row.integer(0)?,
+            waiting: MOST.min(row.integer::<u64>(1)? + row.integer::<u64>(2)?),
+            stopped_aggregates: row.integer(3)?,
+            oldest_waiting: Duration::from_micros(row.integer(4)?),
+            outbox: OutboxRows::<Db>::new(self.conn, self.statements)
+                .size()
+                .await?,
+        })
+    }
+
+    /// Measures the tables that grow.
+    pub async fn sizes(&mut self) -> sqlx::Result<Vec<TableSize>> {
+        let (tables, plain, mut sizes) = (self.tables, &self.tables.plain, Vec::new());
+        for (table, name, expiring) in [
+            (
+                &tables.processed,
+                plain.processed_name(),
+                Some(Expiring::Claims),
+            ),
+            (
+                &tables.messages,
+                plain.messages_name(),
+                Some(Expiring::Stored),
+            ),
+            (&tables.outbox, plain.outbox_name(), Some(Expiring::Sent)),
+            (&tables.steps, plain.steps_name(), Some(Expiring::Steps)),
+            (
+                &tables.attempts,
+                plain.attempts_name(),
+                Some(Expiring::Attempts),
+            ),
+            (&tables.dead_letters, plain.dead_letters_name(), None),
+        ] {
+            let oldest = expiring.map_or("NULL".to_owned(), |rows| oldest::<Db>(rows, tables));
+            let found = one_row::<Db>(
+                self.conn,
+                format!("SELECT {}, {oldest}", count_up_to(MOST, table)),
+            )
+            .await?;
+            let size = Query::<Db>::new(Db::size_of(table))
+                .text(&*tables.schema)
+                .text(name);
+            let size = size.uncached().one(self.conn).await?;
+            sizes.push(TableSize {
+                name: name.to_owned(),
+                rows: match found.integer(0)? {
+                    MOST => MOST.max(size.integer(0)?),
+                    counted => counted,
+                },
+                bytes: size.integer(1)?,
+                expiring,
+                oldest: match expiring {
+                    Some(_) => found
+                        .optional_integer(1)?
+                        .map(|age| Duration::from_micros(age.max(0).unsigned_abs())),
+                    None => None,
+                },
+            });
+        }
+        Ok(sizes)
+    }
+
+    /// Counts the rows from before `cutoff`, up to `most`.
+    pub async fn expired(
+        &mut self,
+        rows: Expiring,
+        cutoff: SystemTime,
+        most: u64,
+    ) -> sqlx::Result<u64> {
+        let (table, time) = rows.table_and_time(self.tables);
+        let ahead = format!(
+            "({} - ({}))",
+            microseconds(cutoff),
+            Db::epoch_microseconds(Db::CURRENT_TIME)
+        );
+        let rows = format!("{table} WHERE {time} < {}", Db::now_plus(&ahead));
+        one_row::<Db>(self.conn, format!("SELECT {}", count_up_to(most, &rows)))
+            .await?
+            .integer(0)
+    }
+
+    /// Whether a message has its claim.
+    pub async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        let select = key.query::<Db>(format!(
+            "SELECT 1 FROM {} WHERE {BY_KEY}",
+            self.tables.processed
+        ));
+        Ok(select.optional(self.conn).await?.is_some())
+    }
+}
+
+/// A subquery for [`TableSize::oldest`]. It gives up behind a thousand rows that are still needed.
+fn oldest<Db: Dialect>(rows: Expiring, tables: &TableNames) -> String {
+    let (table, time) = rows.table_and_time(tables);
+    format!(
+        "(SELECT {age} FROM (SELECT {key}, {time} AS since FROM {table} WHERE {time} IS NOT NULL \
+         ORDER BY {time} LIMIT 1000) AS old WHERE NOT {is_needed})",
+        age = age::<Db>("min(since)"),
+        key = rows.key().join(", "),
+        is_needed = is_needed(rows, tables),
+    )
+}
+
+impl<Db: Dialect> fmt::Debug for SurveyRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SurveyRows").field(&self.tables).finish()
+    }
+}

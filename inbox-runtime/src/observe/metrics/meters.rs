@@ -1,0 +1,154 @@
+//! What a message touches is made once, at the start. Gauges are set from time to time, by name.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use inbox_core::{TableSize, Unfinished};
+use tokio::sync::Semaphore;
+
+use super::catalog::{self as m, CONSUMER, SOURCE, SYSTEM, TABLE};
+use super::instruments::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use crate::observe::event::Event;
+
+/// Whether it is worth reading a clock.
+pub(crate) const HAS_METRICS: bool = cfg!(feature = "metrics");
+
+/// Those of one consumer. Messages that no handler takes have an empty name.
+#[derive(Debug)]
+pub(crate) struct Meters {
+    events: [Counter; Event::ALL.len()],
+    duration: Histogram,
+    latency: Histogram,
+    duplicate_age: Histogram,
+}
+
+impl Meters {
+    pub(crate) fn new(consumer: &str) -> Self {
+        let consumer = (CONSUMER, consumer);
+        let outcome = |name| counter(m::OUTCOMES, &[consumer, ("outcome", name)]);
+        let incident = |name| counter(m::INCIDENTS, &[consumer, ("kind", name)]);
+        Self {
+            events: Event::ALL.map(|event| match event {
+                Event::Processed => outcome("processed"),
+                Event::Duplicate => outcome("duplicate"),
+                Event::DeadLetter => outcome("dead"),
+                Event::Stored => outcome("stored"),
+                Event::Parked => outcome("parked"),
+                Event::Failure => outcome("retried"),
+                Event::Conflict => incident("conflict"),
+                Event::InProgressElsewhere => incident("in_progress_elsewhere"),
+                Event::Infrastructure => incident("infrastructure"),
+                Event::UnknownCommit => incident("unknown_commit"),
+                Event::Collision => incident("collision"),
+                Event::NotStored => incident("not_stored"),
+            }),
+            duration: histogram(
+                m::DURATION,
+                &[consumer, ("messaging.operation.name", "process")],
+            ),
+            latency: histogram(m::LATENCY, &[consumer]),
+            duplicate_age: histogram(m::DUPLICATE_AGE, &[consumer]),
+        }
+    }
+
+    pub(crate) fn count(&self, event: Event) {
+        self.events[event as usize].increment(1);
+    }
+
+    pub(crate) fn note_processed(&self, begun: Instant, published_at: Option<SystemTime>) {
+        if HAS_METRICS {
+            self.duration.record(begun.elapsed());
+            if let Some(published_at) = published_at {
+                self.latency
+                    .record(published_at.elapsed().unwrap_or_default());
+            }
+        }
+    }
+
+    pub(crate) fn note_duplicate(&self, age: Duration, retention: Duration) {
+        self.duplicate_age.record(age.div_duration_f64(retention));
+    }
+}
+
+/// Those of one source.
+#[derive(Debug)]
+pub(crate) struct SourceMeters {
+    pub(crate) consumed: Counter,
+    up: Gauge,
+    unsettled: Gauge,
+    /// The slots of its assignment's prefetch, and how many they are.
+    prefetch: Mutex<(Weak<Semaphore>, usize)>,
+}
+
+impl SourceMeters {
+    pub(crate) fn new(source: &str, system: &str) -> Self {
+        let [source, system] = [(SOURCE, source), (SYSTEM, system)];
+        Self {
+            consumed: counter(
+                m::CONSUMED,
+                &[source, system, ("messaging.operation.name", "receive")],
+            ),
+            up: gauge(m::SOURCE_UP, &[source, system]),
+            unsettled: gauge(m::UNSETTLED, &[source, system]),
+            prefetch: Mutex::default(),
+        }
+    }
+
+    /// Counts the slots that are taken from now on, which are all free.
+    pub(crate) fn follow(&self, slots: &Arc<Semaphore>) {
+        *self.prefetch.lock().unwrap_or_else(PoisonError::into_inner) =
+            (Arc::downgrade(slots), slots.available_permits());
+    }
+
+    pub(crate) fn show(&self, is_up: bool) {
+        let (slots, size) = &*self.prefetch.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken = slots
+            .upgrade()
+            .map_or(0, |slots| size - slots.available_permits());
+        self.unsettled.set(taken as f64);
+        self.up.set(f64::from(is_up));
+    }
+}
+
+pub(crate) fn sent_messages() -> Counter {
+    counter(m::SENT, &[("messaging.operation.name", "send")])
+}
+
+pub(crate) fn show_health<'a>(
+    is_database_up: bool,
+    needs_attention: bool,
+    are_stopped: impl Iterator<Item = (&'a str, bool)>,
+) {
+    gauge(m::DATABASE_UP, &[]).set(f64::from(is_database_up));
+    gauge(m::ATTENTION, &[]).set(f64::from(needs_attention));
+    for (consumer, is_stopped) in are_stopped {
+        gauge(m::STOPPED, &[(CONSUMER, consumer)]).set(f64::from(is_stopped));
+    }
+}
+
+/// Each table comes with its purge lag.
+pub(crate) fn show_survey<'a>(
+    unfinished: &Unfinished,
+    tables: impl Iterator<Item = (&'a TableSize, Duration)>,
+) {
+    let outbox = unfinished.outbox;
+    gauge(m::DEAD_LETTERS, &[]).set(unfinished.dead_letters as f64);
+    gauge(m::WAITING, &[]).set(unfinished.waiting as f64);
+    gauge(m::OLDEST, &[]).set(unfinished.oldest_waiting.as_secs_f64());
+    gauge(m::AGGREGATES, &[]).set(unfinished.stopped_aggregates as f64);
+    gauge(m::OUTBOX_LAG, &[]).set(outbox.lag.as_secs_f64());
+    for (state, messages) in [
+        ("pending", outbox.pending),
+        ("delayed", outbox.delayed),
+        ("waiting", outbox.waiting),
+        ("dead", outbox.dead),
+    ] {
+        gauge(m::OUTBOX, &[("state", state)]).set(messages as f64);
+    }
+    for (table, purge_lag) in tables {
+        let name = &[(TABLE, &*table.name)];
+        gauge(m::ROWS, name).set(table.rows as f64);
+        gauge(m::SIZE, name).set(table.bytes as f64);
+        gauge(m::PURGE_LAG, name).set(purge_lag.as_secs_f64());
+    }
+}

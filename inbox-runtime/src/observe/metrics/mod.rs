@@ -1,0 +1,12 @@
+//! The metrics: which there are, and who holds them. Without the feature `metrics` they compile to nothing.
+
+mod catalog;
+#[cfg_attr(feature = "metrics", path = "facade.rs")]
+#[cfg_attr(not(feature = "metrics"), path = "off.rs")]
+mod instruments;
+mod meters;
+
+pub(crate) use instruments::Counter;
+pub(crate) use meters::{
+    HAS_METRICS, Meters, SourceMeters, sent_messages, show_health, show_survey,
+};

@@ -1,0 +1,218 @@
+//! The task that tells operators of this process, and measures the tables when it is its turn.
+//!
+//! Nothing depends on it. If it fails or is dropped, figures are missing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
+use tokio_util::sync::CancellationToken;
+
+use super::access::Access;
+use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
+use crate::connection::limited;
+use crate::model::{Context, LONGEST_RETENTION};
+use crate::observe::{Condition, Counts, show_survey};
+
+/// How long a minute's figures are kept.
+const HISTORY: Duration = Duration::from_mins(62);
+
+/// So many reports apart the tables are measured, unless that would take more than a hundredth of the time.
+const REPORTS_PER_SURVEY: u32 = 6;
+
+const REPORT_LIMIT: Duration = Duration::from_secs(60);
+
+/// How long a shutdown waits for the last report.
+const FAREWELL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Reporter<Db: InboxDatabase> {
+    cx: Arc<Context<Db>>,
+    interval: Duration,
+    /// Until they are written.
+    retentions: Option<Retentions>,
+    /// As it was last written, with the counts of that time.
+    report: ProcessReport,
+    counts: BTreeMap<String, Counts>,
+    reported_at: Instant,
+}
+
+impl<Db: InboxDatabase> Reporter<Db> {
+    pub(crate) fn new(cx: Arc<Context<Db>>, interval: Duration, retentions: Retentions) -> Self {
+        Self {
+            cx,
+            interval,
+            retentions: Some(retentions),
+            report: ProcessReport {
+                process: process_name(),
+                ..ProcessReport::default()
+            },
+            counts: BTreeMap::new(),
+            reported_at: Instant::now(),
+        }
+    }
+
+    pub(crate) async fn run(mut self, handlers_ended: CancellationToken) {
+        let reporting = async {
+            for round in 0_u64.. {
+                tokio::time::sleep(self.interval).await;
+                let surveys = round.is_multiple_of(REPORTS_PER_SURVEY.into());
+                if let Err(error) = limited(REPORT_LIMIT, "the report", self.report(surveys)).await
+                {
+                    log::<Db>(&error);
+                }
+            }
+        };
+        handlers_ended.run_until_cancelled(reporting).await;
+        // Nobody misses a process that they have never seen.
+        if self.report.next_in.is_some() {
+            let _ = tokio::time::timeout(FAREWELL, self.write_figures(None)).await;
+        }
+    }
+
+    async fn report(&mut self, surveys: bool) -> sqlx::Result<()> {
+        self.write_figures(Some(self.interval)).await?;
+        if surveys {
+            self.survey().await?;
+        }
+        Ok(())
+    }
+
+    async fn write_figures(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
+        let (cx, access) = (&*self.cx, Access::of(&self.cx));
+        let _turn = cx.turn_to_write().await;
+        let mut conn = access.connection().await?;
+        let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
+        let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
+        let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
+        let mut rows = ReportRows::<Db>::new(conn.get(), access.statements());
+        if let Some(retentions) = self.retentions.as_ref().filter(|known| !known.0.is_empty()) {
+            // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
+            for name in counts
+                .keys()
+                .filter(|name| !name.is_empty() || counts.len() == 1)
+            {
+                rows.put(name, retentions, LONGEST_RETENTION).await?;
+            }
+        }
+        rows.put(
+            &format!("{} {}", report.minute, report.process),
+            &report,
+            HISTORY,
+        )
+        .await?;
+        conn.finish().await?;
+        (self.report, self.counts) = (report, counts);
+        (self.retentions, self.reported_at) = (None, Instant::now());
+        Ok(())
+    }
+
+    fn next_report(
+        &self,
+        minute: u64,
+        counts: &BTreeMap<String, Counts>,
+        next_in: Option<Duration>,
+    ) -> ProcessReport {
+        let (health, mut report) = (self.cx.monitor.health(), self.report.clone());
+        if report.minute != minute {
+            report.consumers.clear();
+        }
+        for (name, now) in counts {
+            let new = Figures::between(&self.counts.get(name).copied().unwrap_or_default(), now);
+            report.consumers.entry(name.clone()).or_default().add(new);
+            let rate = new.processed as f64 / self.reported_at.elapsed().as_secs_f64().max(0.001);
+            report.rates.insert(name.clone(), rate);
+        }
+        let sources = health.sources.iter();
+        ProcessReport {
+            minute,
+            next_in,
+            sources: sources
+                .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
+                .collect(),
+            has_relay: self.cx.monitor.relay().is_some(),
+            troubles: health.troubles(),
+            ..report
+        }
+    }
+
+    /// Every process shows the last survey, so that no gauge goes stale when another one takes the turn.
+    async fn survey(&self) -> sqlx::Result<()> {
+        let (cx, access) = (&*self.cx, Access::of(&self.cx));
+        let (statements, time) = (
+            access.statements(),
+            self.interval * (REPORTS_PER_SURVEY - 1),
+        );
+        let turn = cx.turn_to_write().await;
+        let mut conn = access.connection().await?;
+        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+        let is_ours = rows.take_turn::<Survey>("", time).await?;
+        let mut survey = rows.all::<Survey>(1).await?.pop().map(|filed| filed.report);
+        drop(turn);
+        if is_ours {
+            let begun = Instant::now();
+            let new = survey.insert(measure::<Db>(conn.get(), statements).await?);
+            let time = time.max(begun.elapsed() * 100);
+            let _turn = cx.turn_to_write().await;
+            let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+            rows.put("", &*new, time).await?;
+            rows.remove_expired(&[ProcessReport::KIND, ActReport::KIND])
+                .await?;
+        }
+        if let Some(Survey {
+            unfinished,
+            tables,
+            retentions,
+        }) = &survey
+        {
+            let lag = |table| retentions.purge_lag(table).unwrap_or_default();
+            show_survey(unfinished, tables.iter().map(|table| (table, lag(table))));
+        }
+        conn.finish().await
+    }
+}
+
+pub(crate) async fn measure<Db: InboxDatabase>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+) -> sqlx::Result<Survey> {
+    let retentions = ReportRows::<Db>::new(conn, statements)
+        .all(u32::MAX)
+        .await?;
+    let mut rows = SurveyRows::<Db>::new(conn, statements);
+    Ok(Survey {
+        unfinished: rows.unfinished().await?,
+        tables: rows.sizes().await?,
+        retentions: Retentions::longest(retentions),
+    })
+}
+
+/// Of an outage others tell.
+fn log<Db: InboxDatabase>(error: &sqlx::Error) {
+    let (class, error) = (Db::classify(error), error as &dyn std::error::Error);
+    match class {
+        ErrorClass::Transient | ErrorClass::Outage | ErrorClass::Connection => {
+            tracing::debug!(error, "no report could be written");
+        }
+        _ => tracing::warn!(
+            error,
+            "no report could be written, so operators do not see this process"
+        ),
+    }
+}
+
+/// `host:1234/a1f0`. The end tells inboxes of one process apart, and containers that start again under the same id.
+fn process_name() -> String {
+    let named = ["HOSTNAME", "COMPUTERNAME"]
+        .iter()
+        .find_map(|name| std::env::var(name).ok());
+    let host = named
+        .or_else(|| std::fs::read_to_string("/etc/hostname").ok())
+        .unwrap_or_default();
+    let host: String = host
+        .chars()
+        .filter(char::is_ascii_graphic)
+        .take(100)
+        .collect();
+    format!("{host}:{}/{:04x}", std::process::id(), fastrand::u16(..))
+}

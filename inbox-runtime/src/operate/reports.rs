@@ -1,0 +1,132 @@
+//! The documents in `inbox_reports`. Other versions read them too, so fields are only added.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use inbox_core::{Expiring, Filed, Report, TableSize, Unfinished};
+use serde::{Deserialize, Serialize};
+
+use crate::model::Settings;
+use crate::observe::Counts;
+
+/// One process in one minute.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProcessReport {
+    pub(crate) process: String,
+    /// Since 1970, by the database's clock.
+    pub(crate) minute: u64,
+    /// When its next report comes; `None` if it has stopped.
+    pub(crate) next_in: Option<Duration>,
+    /// Whether each is up.
+    pub(crate) sources: BTreeMap<String, bool>,
+    pub(crate) has_relay: bool,
+    pub(crate) troubles: Vec<String>,
+    /// What happened in this minute. Messages that no handler takes have an empty name.
+    pub(crate) consumers: BTreeMap<String, Figures>,
+    /// How many each consumer has processed in a second, since the report before.
+    pub(crate) rates: BTreeMap<String, f64>,
+}
+
+impl Report for ProcessReport {
+    const KIND: &'static str = "process";
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Figures {
+    pub(crate) processed: u64,
+    pub(crate) duplicates: u64,
+    pub(crate) failures: u64,
+    pub(crate) dead_letters: u64,
+}
+
+impl Figures {
+    pub(super) const fn between(before: &Counts, now: &Counts) -> Self {
+        Self {
+            processed: now.processed - before.processed,
+            duplicates: now.duplicates - before.duplicates,
+            failures: now.failures - before.failures,
+            dead_letters: now.dead_letters - before.dead_letters,
+        }
+    }
+
+    pub(crate) const fn add(&mut self, more: Self) {
+        self.processed = self.processed.saturating_add(more.processed);
+        self.duplicates = self.duplicates.saturating_add(more.duplicates);
+        self.failures = self.failures.saturating_add(more.failures);
+        self.dead_letters = self.dead_letters.saturating_add(more.dead_letters);
+    }
+}
+
+/// How long each kind of row is kept, of those that somebody knows about.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Retentions(pub(crate) BTreeMap<Expiring, Duration>);
+
+impl Report for Retentions {
+    const KIND: &'static str = "retention";
+}
+
+impl Retentions {
+    /// Without a source nothing has checked a process's retention against a broker.
+    pub(crate) fn of(settings: &Settings, has_sources: bool, has_relay: bool) -> Self {
+        let all = [
+            (has_sources, Expiring::Claims, settings.retention),
+            (has_sources, Expiring::Attempts, settings.retention),
+            (has_sources, Expiring::Steps, settings.retention),
+            (has_sources, Expiring::Stored, settings.keep_stored),
+            (has_relay, Expiring::Sent, settings.keep_sent),
+        ];
+        let known = all.into_iter().filter(|(is_known, ..)| *is_known);
+        Self(known.map(|(_, rows, time)| (rows, time)).collect())
+    }
+
+    /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.
+    pub(crate) fn longest(all: Vec<Filed<Self>>) -> Self {
+        let mut longest = BTreeMap::<_, Duration>::new();
+        for (rows, time) in all.into_iter().flat_map(|filed| filed.report.0) {
+            let so_far = longest.entry(rows).or_default();
+            *so_far = time.max(*so_far);
+        }
+        Self(longest)
+    }
+
+    pub(crate) fn for_table(&self, table: &TableSize) -> Option<Duration> {
+        self.0.get(&table.expiring?).copied()
+    }
+
+    /// For how long the table's oldest row has been due for the purge.
+    pub(crate) fn purge_lag(&self, table: &TableSize) -> Option<Duration> {
+        Some(
+            table
+                .oldest
+                .unwrap_or_default()
+                .saturating_sub(self.for_table(table)?),
+        )
+    }
+}
+
+/// The last measurement of the tables.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Survey {
+    pub(crate) unfinished: Unfinished,
+    pub(crate) tables: Vec<TableSize>,
+    pub(crate) retentions: Retentions,
+}
+
+impl Report for Survey {
+    const KIND: &'static str = "survey";
+}
+
+/// A change that an operator has made.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ActReport {
+    pub(crate) by: String,
+    pub(crate) what: String,
+    /// `None` while it goes on, or if it was interrupted.
+    pub(crate) result: Option<String>,
+}
+
+impl Report for ActReport {
+    const KIND: &'static str = "act";
+}
