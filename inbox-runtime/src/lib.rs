@@ -90,6 +90,9 @@
 //! | `sqs` | no | [`brokers::Sqs`]; HTTP and encryption come with your client |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
 //! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
+//! | `metrics` | no | [metrics](guide::watching), through the `metrics` facade |
+//! | `dashboard` | no | [`Dashboard`]: a page for operators, as a router of axum 0.8 |
+//! | `cli` | no | [the program `inbox`](guide::operating), for `cargo install` |
 //! | `testing` | no | [`testing`]: a kit for the tests of your handlers |
 //! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -97,6 +100,8 @@
 pub mod brokers;
 mod configure;
 mod connection;
+#[cfg(feature = "dashboard")]
+mod console;
 pub mod guide;
 mod inbox;
 mod model;
@@ -111,6 +116,11 @@ pub mod testing;
 mod wait;
 
 pub use configure::{BuildError, InboxBuilder};
+#[cfg(feature = "dashboard")]
+pub use console::Dashboard;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub use console::command;
 pub use inbox::{Inbox, Stopped};
 pub use model::RetryPolicy;
 pub use observe::{LOG_FILTER, Monitor};

@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::{
-    Finding, InboxDatabase, Inspection, Layout, Learned, Needs, Requisites, Severity, Source,
-    with_causes,
+    InboxDatabase, Inspection, Layout, Learned, Needs, Requisites, Severity, Source, with_causes,
 };
 
 use super::assemble::assemble;
 use super::checks;
 use super::config::Config;
-use crate::connection::ClosedUnlessDone;
 use crate::inbox::Inbox;
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
-use crate::operate::migrate_tables;
+use crate::operate::{inspect, migrate_tables};
 use crate::receive::{Demands, Storable};
 
 /// How long a broker may take to report its settings before the inbox is built without them.
@@ -85,24 +83,14 @@ async fn inspect_database<Db: InboxDatabase>(
         longest_handler: config.longest_timeout(),
         behind_pooler: settings.behind_pooler,
     };
-    let inspecting = async {
-        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
-        let mut inspection = Db::inspect(&mut conn.conn, tables, &requisites).await?;
-        clock.note(Db::now(&mut conn.conn).await?);
-        conn.done();
-        if !settings.behind_pooler && Db::share_sessions(pool).await? {
-            inspection
-                .findings
-                .insert(0, Finding::problem(Finding::SHARED_SESSIONS));
-        }
-        Ok(inspection)
-    };
-    inspecting.await.map_err(|error: sqlx::Error| {
-        vec![format!(
-            "the database cannot be inspected: {}",
-            with_causes(&error)
-        )]
-    })
+    inspect(pool, tables, &requisites, clock)
+        .await
+        .map_err(|error| {
+            vec![format!(
+                "the database cannot be inspected: {}",
+                with_causes(&error)
+            )]
+        })
 }
 
 fn demands_on<Db: InboxDatabase>(

@@ -52,8 +52,8 @@ impl<Db: InboxDatabase> Plain<Db> {
 }
 
 pub(crate) struct Access<Db: InboxDatabase> {
-    pool: Pool<Db>,
-    layout: Arc<Layout<Db>>,
+    pub(super) pool: Pool<Db>,
+    pub(super) layout: Arc<Layout<Db>>,
     /// The SQL that begins a transaction.
     pub(super) begin: Arc<str>,
 }

@@ -136,6 +136,12 @@ pub enum OperatorError {
         #[source]
         source: Option<sqlx::Error>,
     },
+    /// Nobody has said how long rows are kept.
+    #[error(
+        "no inbox has stored its retention in these tables, and a shorter one would let redeliveries run twice; let one \
+         run for some seconds, with a source and its `report_interval`"
+    )]
+    NoRetention,
     /// A statement took too long.
     #[error("{what} took longer than its limit")]
     Hung {
@@ -171,6 +177,8 @@ pub(super) enum Subject<'a> {
     Head(i64),
     Replay(&'a str),
     Outbox,
+    #[cfg(feature = "dashboard")]
+    Waiting,
 }
 
 impl Subject<'_> {
@@ -192,6 +200,8 @@ impl fmt::Display for Subject<'_> {
             Self::Head(row) => write!(f, "stored message {row}"),
             Self::Replay(id) => write!(f, "replay {id:?}"),
             Self::Outbox => f.write_str("the outbox"),
+            #[cfg(feature = "dashboard")]
+            Self::Waiting => f.write_str("a waiting message"),
         }
     }
 }

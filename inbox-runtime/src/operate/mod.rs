@@ -3,7 +3,10 @@
 mod access;
 pub mod dead_letters;
 mod error;
+mod inspect;
 mod migrate;
+#[cfg(feature = "dashboard")]
+pub(crate) mod operator;
 pub mod outbox;
 mod purge;
 mod reporter;
@@ -12,6 +15,7 @@ pub mod stored;
 
 pub(crate) use access::{Access, release, rolled_back};
 pub use error::OperatorError;
+pub(crate) use inspect::inspect;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;
 pub use purge::PurgePolicy;

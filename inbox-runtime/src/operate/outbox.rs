@@ -36,7 +36,7 @@ const AT_ONCE: u32 = 1000;
 
 /// The outbox of a database. Clones share the pool.
 pub struct Outbox<Db: InboxDatabase> {
-    access: Arc<Access<Db>>,
+    pub(super) access: Arc<Access<Db>>,
 }
 
 impl<Db: InboxDatabase> Outbox<Db> {

@@ -19,6 +19,13 @@ impl Default for Client {
 }
 
 impl Client {
+    /// Gets, and reads the whole response.
+    pub async fn get(&self, url: &str) -> Response {
+        self.send(Request::get(url).body(Body::empty()).unwrap())
+            .await
+            .unwrap()
+    }
+
     /// Posts `body` to `url`. Panics without a response.
     pub async fn post(
         &self,

@@ -13,7 +13,7 @@ use crate::operate::error::OperatorError;
 ///
 /// Clones share the pool. When to do what is described [here](crate::stored).
 pub struct StoredMessages<Db: InboxDatabase> {
-    dead_letters: DeadLetters<Db>,
+    pub(in crate::operate) dead_letters: DeadLetters<Db>,
 }
 
 impl<Db: InboxDatabase> StoredMessages<Db> {

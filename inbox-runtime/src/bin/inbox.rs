@@ -1,0 +1,16 @@
+//! The operator's command. `inbox --help` says what it does.
+
+use std::process::ExitCode;
+
+use inbox_runtime::command::{Command, Database};
+
+// Here and not in the library, so that nobody else compiles it for three databases.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    match Command::from_arguments() {
+        Ok((command, Database::Postgres)) => command.run::<sqlx::Postgres>().await,
+        Ok((command, Database::MySql)) => command.run::<sqlx::MySql>().await,
+        Ok((command, Database::Sqlite)) => command.run::<sqlx::Sqlite>().await,
+        Err(exit) => exit,
+    }
+}

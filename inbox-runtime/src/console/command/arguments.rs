@@ -1,0 +1,315 @@
+//! The command line. The comments here are its help.
+
+use std::time::SystemTime;
+
+use clap::{Args, Parser, Subcommand};
+use inbox_core::{Selection, Tables};
+
+use crate::operate::operator::Filter;
+
+/// Finds out why messages are stuck, and puts it right. Begin with `inbox status`.
+#[derive(Debug, Parser)]
+#[command(
+    name = "inbox",
+    version,
+    after_help = "Exit status: 0 all is well; 1 something needs attention, was refused or was not confirmed; 2 it could not run."
+)]
+pub(super) struct Arguments {
+    #[command(subcommand)]
+    pub(super) verb: Verb,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options of every command")]
+pub(super) struct Options {
+    /// postgres://.., mysql://.. or sqlite:FILE
+    #[arg(
+        long,
+        global = true,
+        env = "DATABASE_URL",
+        hide_env_values = true,
+        value_name = "URL"
+    )]
+    pub(super) database_url: Option<String>,
+    /// Print JSON, for programs
+    #[arg(long, global = true)]
+    pub(super) json: bool,
+    /// Do not ask before a change
+    #[arg(long, short, global = true)]
+    pub(super) yes: bool,
+    /// Who makes the change [default: your login]
+    #[arg(long, global = true, env = "INBOX_OPERATOR", value_name = "NAME")]
+    pub(super) by: Option<String>,
+    /// The schema of the inbox's tables
+    #[arg(long, global = true, env = "INBOX_SCHEMA")]
+    schema: Option<String>,
+    /// What the service gave to `Tables::prefix`
+    #[arg(long, global = true, env = "INBOX_PREFIX")]
+    prefix: Option<String>,
+    /// Another name for one table, such as processed=claims
+    #[arg(long, global = true, env = "INBOX_TABLES", value_delimiter = ',', value_name = "ROLE=NAME", value_parser = renaming)]
+    table: Vec<(Rename, String)>,
+    /// A pooler in transaction mode stands between
+    #[arg(long, global = true)]
+    pub(super) behind_pooler: bool,
+}
+
+impl Options {
+    pub(super) fn tables(&self) -> Tables {
+        let tables = self.schema.iter().fold(Tables::default(), Tables::schema);
+        let tables = self
+            .prefix
+            .as_deref()
+            .into_iter()
+            .fold(tables, Tables::prefix);
+        self.table.iter().fold(tables, |tables, (rename, name)| {
+            rename(tables, name.clone())
+        })
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// What runs, what waits, and what needs attention
+    Status,
+    /// Messages that were given up
+    #[command(subcommand)]
+    DeadLetters(DeadLetters),
+    /// Messages that wait for their next attempt, and aggregates that are stopped
+    #[command(subcommand)]
+    Waiting(Waiting),
+    /// Stored messages that are done
+    #[command(subcommand)]
+    Stored(Stored),
+    /// Messages that are not sent yet
+    #[command(subcommand)]
+    Outbox(Outbox),
+    /// Show all this as a page, on this machine only
+    Dashboard {
+        #[arg(long, default_value_t = 7878)]
+        port: u16,
+        /// Let the page replay and discard. Every user of this machine can reach it
+        #[arg(long)]
+        allow_changes: bool,
+    },
+    /// Rows, bytes, growth a day, and where that ends for the retention
+    Size,
+    /// Remove what is older than the retention that the inboxes have stored
+    Purge,
+    /// Say what an inbox would say of this database at its start
+    Check,
+    /// Create or upgrade the tables
+    Migrate {
+        /// Print the SQL instead. Of the URL only its kind counts: `--database-url postgres:`
+        #[arg(long)]
+        print: bool,
+        /// Leave out the migrations up to this one, which you have
+        #[arg(
+            long,
+            requires = "print",
+            default_value_t = 0,
+            hide_default_value = true,
+            value_name = "NUMBER"
+        )]
+        after: usize,
+    },
+    /// Print the completions for a shell
+    Completions { shell: clap_complete::Shell },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DeadLetters {
+    /// List the open ones, the latest first
+    List {
+        #[command(flatten)]
+        filter: Filter,
+        /// List those that were replayed instead
+        #[arg(long)]
+        replayed: bool,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Show one with its failure, headers and payload
+    Show {
+        number: i64,
+        /// Write only the payload, byte for byte, into a file or a pipe
+        #[arg(long, conflicts_with = "json")]
+        raw: bool,
+    },
+    /// Run them through their handler again. Doing that twice is safe
+    Replay {
+        #[command(flatten)]
+        which: Letters,
+        /// Even if its id was processed, which may apply it twice
+        #[arg(long, conflicts_with = "all")]
+        force: bool,
+    },
+    /// Delete them and their messages for good
+    Discard(Letters),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Letters {
+    /// As `list` shows it
+    #[arg(required_unless_present = "all", conflicts_with_all = ["all", "Filter"])]
+    pub(super) number: Option<i64>,
+    /// All open ones that the filters find
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    pub(super) filter: Filter,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Waiting {
+    /// List what waits, for whom, until when and why
+    List {
+        /// Only those of this consumer
+        #[arg(long)]
+        consumer: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// End their delay, so that they are tried now
+    Now {
+        #[command(flatten)]
+        which: OneOrAll,
+        /// Only those of this consumer
+        #[arg(long)]
+        consumer: Option<String>,
+    },
+    /// Run the head of a stopped aggregate again, and then what waits behind it
+    Resume { head: i64 },
+    /// Let a stopped aggregate go on without its head
+    Skip { head: i64 },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Stored {
+    /// List them, the latest first
+    List {
+        #[command(flatten)]
+        choice: Choice,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Run their handler a second time, on purpose
+    Replay {
+        #[command(flatten)]
+        choice: Choice,
+        /// A name for this replay, such as a ticket's. Under one name each message runs once
+        #[arg(long)]
+        replay_id: String,
+        /// The reason, for the record
+        #[arg(long)]
+        why: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Outbox {
+    /// List the oldest of each state
+    List {
+        #[arg(long, value_parser = ["dead", "waiting", "pending", "delayed"])]
+        state: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Let a relay try again what it has set aside
+    Retry(OneOrAll),
+    /// Delete one, so that it is never sent and those behind it go on
+    Discard { number: i64 },
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub(super) struct OneOrAll {
+    /// As `list` shows it
+    pub(super) number: Option<i64>,
+    /// All of them
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Limit {
+    /// How many are listed at most
+    #[arg(long = "limit", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(super) most: u32,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Choice {
+    /// Only those of this consumer
+    #[arg(long)]
+    consumer: Option<String>,
+    /// Only messages of this type
+    #[arg(long = "type", value_name = "TYPE")]
+    message_type: Option<String>,
+    /// Only this message; can be repeated
+    #[arg(long)]
+    message_id: Vec<String>,
+    /// Only those received at this time or later, such as 2026-12-24T02:00Z
+    #[arg(long, value_parser = time)]
+    since: Option<SystemTime>,
+    /// Only those received before this time
+    #[arg(long, value_parser = time)]
+    until: Option<SystemTime>,
+}
+
+impl Choice {
+    pub(super) fn selection(self) -> Selection {
+        let mut selection = self
+            .consumer
+            .into_iter()
+            .fold(Selection::new(), Selection::consumer);
+        selection = self
+            .message_type
+            .into_iter()
+            .fold(selection, Selection::message_type);
+        selection = self.since.into_iter().fold(selection, Selection::since);
+        selection = self.until.into_iter().fold(selection, Selection::until);
+        match self.message_id.is_empty() {
+            true => selection,
+            false => selection.message_ids(self.message_id),
+        }
+    }
+}
+
+fn time(text: &str) -> Result<SystemTime, &'static str> {
+    let time = text
+        .parse::<jiff::Timestamp>()
+        .and_then(SystemTime::try_from);
+    time.or(Err(
+        "write it with its zone, as in 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
+    ))
+}
+
+type Rename = fn(Tables, String) -> Tables;
+
+fn renaming(text: &str) -> Result<(Rename, String), String> {
+    const ROLES: [(&str, Rename); 10] = [
+        ("processed", Tables::processed),
+        ("dead_letters", Tables::dead_letters),
+        ("attempts", Tables::attempts),
+        ("messages", Tables::messages),
+        ("locks", Tables::locks),
+        ("replays", Tables::replays),
+        ("outbox", Tables::outbox),
+        ("steps", Tables::steps),
+        ("reports", Tables::reports),
+        ("migrations", Tables::migrations),
+    ];
+    let found = text.split_once('=').and_then(|(role, name)| {
+        let (_, rename) = ROLES.into_iter().find(|(known, _)| *known == role)?;
+        Some((rename, name.to_owned()))
+    });
+    found.ok_or_else(|| {
+        format!(
+            "write ROLE=NAME; the roles are {}",
+            ROLES.map(|(role, _)| role).join(", ")
+        )
+    })
+}

@@ -1,0 +1,171 @@
+//! A service on a bad night: dead letters, a partner that is away, a stopped aggregate, a message that cannot be sent.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, eventually, order};
+use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
+use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx};
+
+/// Would clear a terminal, turn the text round, and run in a browser.
+pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(1)>";
+
+/// Everything fails until it is mended. It is also the relay's publisher.
+#[derive(Clone, Default)]
+pub(crate) struct World(Arc<AtomicBool>);
+
+impl World {
+    pub(crate) fn mend(&self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+#[async_trait]
+impl Publisher for World {
+    async fn publish(&self, destination: &str, _: &Envelope) -> Result<(), PublishError> {
+        self.0
+            .load(SeqCst)
+            .then_some(())
+            .ok_or(PublishError::Invalid {
+                destination: destination.to_owned(),
+                reason: "it is too large".to_owned(),
+            })
+    }
+}
+
+/// The id says what becomes of a message.
+pub(crate) async fn book<Db: TestDatabase>(
+    order: OrderPlaced,
+    tx: &mut Tx<Db>,
+    id: MessageId,
+    State(world): State<World>,
+) -> Result<(), HandlerError> {
+    match id
+        .as_str()
+        .split('-')
+        .next()
+        .filter(|_| !world.0.load(SeqCst))
+    {
+        Some("bad") => {
+            return Err(HandlerError::reject(format!(
+                "the account {} is closed",
+                order.account
+            )));
+        }
+        Some("slow") => {
+            return Err(HandlerError::retry_after(
+                Duration::from_hours(1),
+                "the bank is away",
+            ));
+        }
+        Some("loud") => drop(tx.publish("receipts", &order).key(&order.account).await?),
+        _ => {}
+    }
+    Ok(Db::bill(tx, &order, id.as_str()).await?)
+}
+
+inbox_guarantees::on_each_database! {
+    #[inbox_runtime::inbox_handler(consumer = "billing", from = "orders")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, world: State<World>) -> Result<(), HandlerError> {
+        book(order, tx, id, world).await
+    }
+
+    #[inbox_runtime::inbox_handler(consumer = "invoices", from = "bills", mode = "stored", order_by = "key")]
+    async fn invoice(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, world: State<World>) -> Result<(), HandlerError> {
+        book(order, tx, id, world).await
+    }
+
+    impl Served for Db {
+        fn handlers() -> [HandlerFn<Self>; 2] {
+            [charge::handler(), invoice::handler()]
+        }
+    }
+}
+
+pub(crate) trait Served: TestDatabase {
+    fn handlers() -> [HandlerFn<Self>; 2];
+}
+
+pub(crate) struct Scene<Db: Served> {
+    pub(crate) sandbox: Sandbox<Db>,
+    pub(crate) broker: MemoryBroker,
+    pub(crate) world: World,
+    pub(crate) running: Running,
+}
+
+impl<Db: Served> Scene<Db> {
+    /// Two orders are booked, and one of them came twice. Four messages are dead letters, of which two stop an
+    /// aggregate each. One waits for its retry, and one is set aside in the outbox.
+    pub(crate) async fn new() -> Self {
+        let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+        let [charge, invoice] = Db::handlers();
+        let inbox = Inbox::builder(sandbox.pool.clone())
+            .source("orders", broker.queue("orders"))
+            .source("bills", broker.queue("bills"))
+            .register(charge)
+            .register(invoice)
+            .relay(world.clone())
+            .state(world.clone())
+            .without_purge()
+            .poll_interval(Duration::from_millis(100))
+            .report_interval(Duration::from_millis(200));
+        let running = Running::start(inbox.build().await.unwrap());
+        for id in ["ok-1", "ok-1", "bad-1", "slow-1", "loud-1"] {
+            broker.publish("orders", order(id).header("tenant", "eu"));
+        }
+        let hostile = Envelope::json(&OrderPlaced {
+            account: HOSTILE.to_owned(),
+            amount: 1,
+        })
+        .unwrap();
+        broker.publish(
+            "orders",
+            hostile
+                .id(format!("bad-{HOSTILE}"))
+                .header(HOSTILE, HOSTILE),
+        );
+        for (id, key) in [
+            ("bad-2", "ada"),
+            ("ok-2", "ada"),
+            ("bad-3", "bob"),
+            ("ok-3", "bob"),
+        ] {
+            broker.publish("bills", order(id).key(key));
+        }
+        let scene = Self {
+            sandbox,
+            broker,
+            world,
+            running,
+        };
+        scene.until(4, "inbox_dead_letters").await;
+        scene
+            .until(2, "inbox_messages WHERE status = 'waiting'")
+            .await;
+        scene
+            .until(1, "inbox_messages WHERE message_id = 'slow-1'")
+            .await;
+        scene.until(1, "inbox_outbox WHERE status = 'dead'").await;
+        scene
+            .until(2, "inbox_reports WHERE kind = 'retention'")
+            .await;
+        scene
+    }
+
+    /// Waits until there are so many rows in what follows FROM.
+    pub(crate) async fn until(&self, count: i64, rows: &str) {
+        let select = format!("SELECT count(*) FROM {rows}");
+        eventually(&format!("{count} in {rows}"), || async {
+            Db::number(&self.sandbox.pool, &select).await == count
+        })
+        .await;
+    }
+
+    /// The id of the one row in what follows FROM.
+    pub(crate) async fn id(&self, row: &str) -> i64 {
+        Db::number(&self.sandbox.pool, &format!("SELECT id FROM {row}")).await
+    }
+}
