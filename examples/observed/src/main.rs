@@ -1,1 +1,131 @@
-fn main() {}
+//! An inbox that can be watched: metrics for Prometheus, and traces for OpenTelemetry. It needs nothing installed.
+//!
+//! ```text
+//! cargo run -p observed
+//! curl http://127.0.0.1:9464/metrics
+//! ```
+//!
+//! Beside it are `alerts.yml` for Prometheus and `grafana.json`, to be imported.
+
+#[cfg(test)]
+mod tests;
+mod traces;
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use axum::routing::get;
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{
+    Attempt, BoxError, Envelope, HandlerError, Inbox, InboxBuilder, Tx, inbox_handler,
+    shutdown_signal,
+};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{Sqlite, SqlitePool};
+use tokio::net::TcpListener;
+
+const ADDRESS: &str = "127.0.0.1:9464";
+
+/// Some orders fail at first, and some for good.
+#[inbox_handler(consumer = "billing", from = "orders")]
+async fn charge(
+    order: u64,
+    tx: &mut Tx<Sqlite>,
+    Attempt(attempt): Attempt,
+) -> Result<(), HandlerError> {
+    match (order % 10, attempt) {
+        (3, 1) => Err("the bank is slow".into()),
+        (7, _) => Err(HandlerError::reject("the account is closed")),
+        _ => Ok(tx.publish("charges", &order).await.map(drop)?),
+    }
+}
+
+#[inbox_handler(consumer = "receipts", from = "charges")]
+async fn write_receipt(_order: u64, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+/// Installs the exporter, which must come before `build()`, and returns its page.
+fn export_metrics() -> Result<Router, BoxError> {
+    let parts_of_retention = Matcher::Full("inbox.duplicate.retention_used".to_owned());
+    let exporter = PrometheusBuilder::new()
+        .with_recommended_naming(true)
+        .set_buckets(&[0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 600.0])?
+        .set_buckets_for_metric(parts_of_retention, &[0.01, 0.1, 0.25, 0.5, 0.75, 1.0])?
+        .install_recorder()?;
+    let upkeep = exporter.clone();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            upkeep.run_upkeep();
+        }
+    });
+    Ok(Router::new().route("/metrics", get(async move || exporter.render())))
+}
+
+fn configure(pool: SqlitePool, broker: &MemoryBroker) -> InboxBuilder<Sqlite> {
+    // Without delays of its own, like RabbitMQ: a message that fails is parked.
+    let queue = |name| broker.queue(name).behave_as(Capabilities::new());
+    Inbox::builder(pool)
+        .source("orders", queue("orders"))
+        .source("charges", queue("charges"))
+        .relay(broker.clone())
+        .propagator(traces::propagator())
+        .migrate_on_start()
+}
+
+async fn open(folder: &Path) -> sqlx::Result<SqlitePool> {
+    let file = SqliteConnectOptions::new()
+        .filename(folder.join("observed.db"))
+        .create_if_missing(true);
+    SqlitePool::connect_with(file.journal_mode(SqliteJournalMode::Wal)).await
+}
+
+/// Every fifth order comes twice. Each begins a trace, whose id ends in its number.
+fn send_order(broker: &MemoryBroker, number: u64) {
+    let mut order = Envelope::new(number.to_string())
+        .id(format!("order-{number}"))
+        .header("traceparent", format!("00-{number:032}-{number:016}-01"));
+    order.published_at = Some(SystemTime::now());
+    broker.publish_copies(
+        "orders",
+        order,
+        if number.is_multiple_of(5) { 2 } else { 1 },
+    );
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    tracing::subscriber::set_global_default(traces::subscriber(|span| {
+        let (ids, parent) = (span.span_context, span.parent_span_id);
+        println!(
+            "trace {}  span {}  parent {parent}  {}",
+            ids.trace_id(),
+            ids.span_id(),
+            span.name
+        );
+    }))?;
+    let (metrics, listener) = (export_metrics()?, TcpListener::bind(ADDRESS).await?);
+    println!("Metrics are at http://{ADDRESS}/metrics until Ctrl-C.");
+    tokio::spawn(axum::serve(listener, metrics).into_future());
+
+    let (folder, broker) = (tempfile::tempdir()?, MemoryBroker::new());
+    let inbox = configure(open(folder.path()).await?, &broker);
+    let inbox = inbox
+        .register(charge::handler())
+        .register(write_receipt::handler())
+        .build()
+        .await?;
+    tokio::spawn(async move {
+        for number in 1.. {
+            send_order(&broker, number);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            broker.clear_log();
+        }
+    });
+    inbox.run_until(shutdown_signal()).await;
+    Ok(())
+}

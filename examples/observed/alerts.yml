@@ -1,0 +1,61 @@
+# Rules for Prometheus. Nothing is lost while one of these fires, but something waits for a person: see `inbox status`.
+# Figures of the tables are the same in all processes of a job, so they are taken by `max`.
+groups:
+  - name: inbox
+    rules:
+      - alert: InboxDeadLetters
+        expr: max by (job) (inbox_dead_letters) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} messages were given up. Run `inbox dead-letters list`."
+
+      - alert: InboxConsumerStopped
+        expr: max by (job, messaging_consumer_group_name) (inbox_consumer_stopped) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }} fails on every message, or has paused. Was there a deploy?"
+
+      - alert: InboxCutOff
+        expr: max by (job, messaging_destination_name) (inbox_source_up) == 0 or max by (job) (inbox_database_up) == 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No process reaches its database, or the source {{ $labels.messaging_destination_name }}."
+
+      - alert: InboxGone
+        expr: max by (job) (inbox_database_up offset 1h) unless max by (job) (inbox_database_up)
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No process of {{ $labels.job }} is running any more."
+
+      - alert: InboxMessagesWait
+        expr: max by (job) (inbox_waiting_oldest_seconds) > 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A message has waited for {{ $value | humanizeDuration }}. Run `inbox waiting list`."
+
+      - alert: InboxTablesGrow
+        expr: max by (job, db_collection_name) (inbox_table_purge_lag_seconds) > 3600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The purge of {{ $labels.db_collection_name }} is {{ $value | humanizeDuration }} behind. Run `inbox size`."
+
+      - alert: InboxDuplicatesNearRetention
+        expr: >
+          sum by (job, messaging_consumer_group_name) (increase(inbox_duplicate_retention_used_count[1h]))
+          - sum by (job, messaging_consumer_group_name) (increase(inbox_duplicate_retention_used_bucket{le="0.75"}[1h]))
+          > 0.5
+        labels: { severity: critical }
+        annotations:
+          summary: "Duplicates come after three quarters of the retention. Raise it, before one runs twice."
+
+      - alert: InboxRelayBehind
+        expr: max by (job) (inbox_outbox_lag_seconds) > 60 or max by (job) (inbox_outbox_messages{state="dead"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The outbox is behind, or has set messages aside. Run `inbox outbox list`."
