@@ -5,6 +5,7 @@
 //! cargo run -p quickstart -- orders.ndjson         your own: one JSON object per line
 //! cargo run -p quickstart -- -                     from the standard input
 //! cargo run -p quickstart -- --crash-after 4       dies between COMMIT and ack of the 4th order
+//! cargo run -p quickstart -- --dashboard           then shows its dead letters on a page, to be replayed
 //! ```
 //!
 //! Start it twice, or after a crash: what was booked is reported as a duplicate, and the sum is right.
@@ -12,6 +13,7 @@
 //! What a service of your own needs is in this file: the message, the handler, the builder. The broker's
 //! misbehaviour is in `feed.rs`, the input in `orders.rs`, the output in `screen.rs`.
 
+mod dashboard;
 mod feed;
 mod options;
 mod orders;
@@ -23,7 +25,7 @@ use std::time::Duration;
 
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{BoxError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{BoxError, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::watch;
@@ -43,10 +45,22 @@ struct OrderPlaced {
     amount_cents: i64,
 }
 
+/// `--dashboard` deploys a second version, so that there is something to replay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    First,
+    WithRefunds,
+}
+
 /// Books an order once, however often it is delivered.
 #[inbox_handler(consumer = "billing")]
-async fn book(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
-    if order.amount_cents < 0 {
+async fn book(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+    State(version): State<Version>,
+) -> Result<(), HandlerError> {
+    if order.amount_cents < 0 && version == Version::First {
         return Err(HandlerError::reject("an order has no negative amount"));
     }
     sqlx::query("INSERT INTO ledger (order_id, account, amount_cents) VALUES (?, ?, ?)")
@@ -119,6 +133,8 @@ async fn run(options: &Options) -> Result<bool, String> {
         let inbox = Inbox::builder(pool.clone())
             .source(QUEUE, broker.queue(QUEUE))
             .register(book::handler())
+            .state(Version::First)
+            .report_interval(Duration::from_millis(100))
             .prefetch(4)
             .on_step(move |step, id| {
                 if step == Step::AfterCommit {
@@ -141,9 +157,18 @@ async fn run(options: &Options) -> Result<bool, String> {
         instance.await.map_err(|error| error.to_string())?;
     }
     fed?;
-    screen::summary(&pool, &orders, troubles.delivered(), screen)
+    let is_right = screen::summary(&pool, &orders, troubles.delivered(), screen)
         .await
-        .map_err(|error| format!("database {}: {error}", options.database.display()))
+        .map_err(|error| format!("database {}: {error}", options.database.display()))?;
+    if options.dashboard {
+        let mended = Inbox::builder(pool.clone())
+            .source(QUEUE, broker.queue(QUEUE))
+            .register(book::handler())
+            .state(Version::WithRefunds);
+        let shown = dashboard::show(mended, pool, &options.database, screen).await;
+        shown.map_err(|error| format!("the page cannot be shown: {error}"))?;
+    }
+    Ok(is_right)
 }
 
 /// Opens the database, makes it if it is not there, and with it the application's own table.

@@ -13,6 +13,7 @@ usage: quickstart [OPTIONS] [FILE]
                       `-` is the standard input (default: the file that comes with the example)
   --database FILE     the SQLite file, made if it is not there (default: quickstart.db in the current folder)
   --crash-after N     end the process, as a crash does, between COMMIT and ack of the Nth order that is booked
+  --dashboard         afterwards keep running, with a mended handler and a page that shows the dead letters
   --verbose           show every message; without it the first ones
   --help              this text
 
@@ -28,6 +29,7 @@ pub(crate) struct Options {
     pub(crate) input: Option<PathBuf>,
     pub(crate) database: PathBuf,
     pub(crate) crash_after: Option<NonZeroU64>,
+    pub(crate) dashboard: bool,
     pub(crate) verbose: bool,
 }
 
@@ -37,6 +39,7 @@ impl Options {
             input: None,
             database: PathBuf::from("quickstart.db"),
             crash_after: None,
+            dashboard: false,
             verbose: false,
         };
         let mut args = args;
@@ -47,6 +50,7 @@ impl Options {
             };
             match arg.to_str() {
                 Some("--help" | "-h") => return Ok(Command::Help),
+                Some("--dashboard") => options.dashboard = true,
                 Some("--verbose") => options.verbose = true,
                 Some("--database") => {
                     options.database = value("--database")?.into();

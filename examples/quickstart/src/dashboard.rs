@@ -1,0 +1,45 @@
+//! `--dashboard`: an inbox that keeps running, and the page beside it.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use inbox_runtime::{BoxError, Dashboard, InboxBuilder, Tables, shutdown_signal};
+use sqlx::{Sqlite, SqlitePool};
+use tokio::net::TcpListener;
+
+use crate::screen::Screen;
+
+pub(crate) async fn show(
+    inbox: InboxBuilder<Sqlite>,
+    pool: SqlitePool,
+    file: &Path,
+    screen: &Screen,
+) -> Result<(), BoxError> {
+    let inbox = inbox
+        .report_interval(Duration::from_millis(500))
+        .build()
+        .await?;
+    let page = Dashboard::open(pool, &Tables::default())
+        .await?
+        .allow_changes(|_| Some("you".to_owned()));
+    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, 7878)).await {
+        Ok(listener) => listener,
+        Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,
+    };
+    screen.line(&format!(
+        "\nThe handler is mended now: it takes a negative amount as a refund. Find order-09 among the dead letters, and replay it.\n\n  \
+         on the page      http://{}/\n  \
+         or in a terminal cargo install --path inbox-runtime --features cli\n                   \
+         export DATABASE_URL='sqlite:{}'\n                   \
+         inbox status\n\n\
+         Ctrl-C ends this.",
+        listener.local_addr()?,
+        std::path::absolute(file)?.display(),
+    ));
+    let (served, _) = tokio::join!(
+        page.serve(listener, shutdown_signal()),
+        inbox.run_until(shutdown_signal())
+    );
+    Ok(served?)
+}
