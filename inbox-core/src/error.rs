@@ -26,10 +26,15 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 ///
 /// It is made from whatever converts into [`BoxError`]: every `Error + Send + Sync`, `anyhow::Error`, a text. The price
 /// is that, like `anyhow::Error`, it does not implement [`Error`] itself. It dereferences to one, so it can be the
-/// `#[source]` of your own error type, and [`into_error`](Self::into_error) gives one to anyhow.
+/// `#[source]` of your own error type, and `?` turns it into an `anyhow::Error`.
 ///
 /// A handler may return such other errors too. A delay or rejection counts if it is in their `source()` chain.
-pub struct HandlerError(Marked);
+pub struct HandlerError(Outer);
+
+/// Wrappers such as anyhow's hide the error that they wrap, and show only its source. This one is there to be hidden.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Outer(#[source] Marked);
 
 /// An error with what its handler asked for.
 #[derive(Debug)]
@@ -68,7 +73,7 @@ impl HandlerError {
     /// The delay that the handler asked for.
     #[must_use]
     pub const fn delay(&self) -> Option<Duration> {
-        match self.0.kind {
+        match self.0.0.kind {
             Kind::RetryAfter(delay) => Some(delay),
             Kind::Failed | Kind::Rejected => None,
         }
@@ -77,23 +82,23 @@ impl HandlerError {
     /// Whether the handler rejected the message.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
-        self.0.kind == Kind::Rejected
+        self.0.0.kind == Kind::Rejected
     }
 
     /// The error inside.
     #[must_use]
     pub fn inner(&self) -> &(dyn Error + Send + Sync + 'static) {
-        &*self.0.source
+        &*self.0.0.source
     }
 
-    /// An ordinary error that keeps the delay or rejection, for a function that returns `anyhow::Error` or [`BoxError`].
+    /// An ordinary error that keeps the delay or rejection, for a function that returns [`BoxError`].
     #[must_use]
     pub fn into_error(self) -> impl Error + Send + Sync + 'static {
         self.0
     }
 
     const fn marked(mut self, kind: Kind) -> Self {
-        self.0.kind = kind;
+        self.0.0.kind = kind;
         self
     }
 }
@@ -103,7 +108,14 @@ impl<E: Into<BoxError>> From<E> for HandlerError {
         let source = error.into();
         let marked = chain(&*source).find_map(|error| error.downcast_ref::<Marked>());
         let kind = marked.map_or(Kind::Failed, |marked| marked.kind);
-        Self(Marked { source, kind })
+        Self(Outer(Marked { source, kind }))
+    }
+}
+
+/// Without this `bail!` would take it for a mere text, and a rejected message would be tried again.
+impl From<HandlerError> for anyhow::Error {
+    fn from(error: HandlerError) -> Self {
+        Self::new(error.0)
     }
 }
 

@@ -162,6 +162,24 @@ mod tests {
     }
 
     #[test]
+    fn a_rejection_survives_anyhow_and_a_transparent_wrapper() {
+        #[derive(Debug, thiserror::Error)]
+        #[error(transparent)]
+        struct Transparent(HandlerError);
+
+        let no = || HandlerError::reject("no");
+        for error in [
+            HandlerError::from(anyhow::Error::from(no())),
+            anyhow::anyhow!(no()).into(),
+            anyhow::Error::from(no().into_error()).into(),
+            Transparent(no()).into(),
+        ] {
+            assert!(error.is_rejected());
+            assert_eq!(format!("{error:?}"), "no");
+        }
+    }
+
+    #[test]
     fn a_plain_error_asks_for_no_delay_or_rejection() {
         let returned: Result<(), std::fmt::Error> = Err(std::fmt::Error);
         let Err(CallError::Handler(error)) = returned.into_outcome() else {
