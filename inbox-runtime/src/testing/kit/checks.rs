@@ -177,7 +177,7 @@ where
     }
 
     async fn trial(&mut self, process: &Process<Db>) -> Trial {
-        let message = (self.message)(self.inbox.numbered.fetch_add(1, Relaxed) + 1);
+        let message = (self.message)(self.inbox.setup.numbered.fetch_add(1, Relaxed) + 1);
         let route = process.route(self.inbox.source.as_deref(), &message);
         assert!(
             process.outcome(route, &message).await != Outcome::Processed,

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use inbox_core::{Envelope, Fate, InboxDatabase, Session, Tables};
@@ -17,7 +16,8 @@ use crate::observe::Monitor;
 
 /// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.
 ///
-/// The [guide](crate::guide::testing) has examples.
+/// The [guide](crate::guide::testing) has examples. The lifetime is that of what its configuration borrows; a function that
+/// returns one gives a `move` closure, and writes `TestInbox<'static, Postgres>`.
 ///
 /// # Panics
 ///
@@ -25,11 +25,9 @@ use crate::observe::Monitor;
 /// table that a handler needs is missing. What a handler makes of a message is an [`Outcome`].
 pub struct TestInbox<'a, Db: InboxDatabase> {
     // In this order: the process ends before its tables go.
-    process: Process<Db>,
-    pub(super) setup: Setup<'a, Db>,
+    process: Arc<Process<Db>>,
+    pub(super) setup: Arc<Setup<'a, Db>>,
     pub(super) source: Option<String>,
-    /// The number of the last message that a check has asked for.
-    pub(super) numbered: AtomicI64,
 }
 
 impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
@@ -44,17 +42,20 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     ) -> Self {
         let setup = Setup::new(pool.clone(), Box::new(configure));
         Self {
-            process: Process::start(&setup, MemoryBroker::new()).await,
-            setup,
+            process: Arc::new(Process::start(&setup, MemoryBroker::new()).await),
+            setup: Arc::new(setup),
             source: None,
-            numbered: AtomicI64::new(0),
         }
     }
 
-    /// Says which source the messages come from, from now on. Needed only if handlers of several take their type.
-    pub fn source(&mut self, name: &str) -> &Self {
-        self.source = Some(name.to_owned());
-        self
+    /// The same inbox, for messages from this source. Needed only if handlers of several sources take their type.
+    #[must_use]
+    pub fn source(&self, name: &str) -> Self {
+        Self {
+            process: Arc::clone(&self.process),
+            setup: Arc::clone(&self.setup),
+            source: Some(name.to_owned()),
+        }
     }
 
     /// Takes a message through the path, also to a stored handler, and returns what became of it.

@@ -1,6 +1,7 @@
 //! What the processes of one test share: the application's configuration, and tables that end with the test.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicI64;
 use std::thread;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(super) struct Setup<'a, Db: InboxDatabase> {
     pub(super) prefix: String,
     /// Known once the application has named its schema.
     pub(super) tables: OnceLock<Tables>,
+    /// The number of the last message that a check has asked for.
+    pub(super) numbered: AtomicI64,
 }
 
 impl<'a, Db: InboxDatabase> Setup<'a, Db> {
@@ -35,6 +38,7 @@ impl<'a, Db: InboxDatabase> Setup<'a, Db> {
             configure,
             prefix: format!("inbox_test_{:08x}", fastrand::u32(..)),
             tables: OnceLock::new(),
+            numbered: AtomicI64::new(0),
         }
     }
 }

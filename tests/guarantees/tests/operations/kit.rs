@@ -206,7 +206,7 @@ async fn unmigrated(_: OrderPlaced, tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result
 #[tokio::test]
 async fn a_source_is_asked_for_and_a_missing_table_is_named() {
     let sandbox = sqlx::Postgres::fresh(2).await;
-    let mut inbox = TestInbox::start(&sandbox.pool, |inbox| {
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox
             .register(digest::handler())
             .register(unmigrated::handler())
