@@ -14,7 +14,7 @@ use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
-    SharingLimits, UNROUTED_LANE, listens_to,
+    SharingLimits, Typos, UNROUTED_LANE, listens_to,
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
 use crate::operate::{Purge, Reporter, Retentions};
@@ -52,6 +52,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         handlers: handlers.collect::<Option<_>>()?,
         ignored: Arc::new(config.ignored.clone()),
         unrouted: Arc::new(Counters::new("", u32::MAX)),
+        typos: Typos::default(),
     };
     let mut receivers = Vec::new();
     for ((name, source), (learned, demands)) in

@@ -13,6 +13,7 @@ mod retry;
 mod route;
 mod settings;
 mod sharing;
+mod typos;
 mod wording;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS, Spent};
@@ -28,4 +29,5 @@ pub use retry::RetryPolicy;
 pub(crate) use route::Route;
 pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
 pub(crate) use sharing::{Sharing, SharingLimits};
+pub(crate) use typos::Typos;
 pub(crate) use wording::{in_words, list, out_of_range, place};

@@ -9,6 +9,7 @@ use inbox_core::{
 };
 
 use super::handler::Registered;
+use super::typos::Typos;
 use crate::observe::Counters;
 
 pub(crate) struct Route<Db: InboxDatabase> {
@@ -22,6 +23,7 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// What became of the messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
+    pub(crate) typos: Typos,
 }
 
 impl<Db: InboxDatabase> Route<Db> {
@@ -36,6 +38,7 @@ impl<Db: InboxDatabase> Route<Db> {
             handlers: self.handlers.clone(),
             ignored: Arc::clone(&self.ignored),
             unrouted: Arc::clone(&self.unrouted),
+            typos: Typos::default(),
         }
     }
 

@@ -91,6 +91,13 @@ fn handlers<Db: InboxDatabase>(
         None => route.handlers.iter().filter(takes).cloned().collect(),
     };
     if !handlers.is_empty() {
+        if let Some(name) =
+            type_name.filter(|_| stored.is_none() && handlers.len() < route.handlers.len())
+        {
+            route
+                .typos
+                .look_at(name, route.handlers.iter().map(|handler| &handler.spec));
+        }
         return Ok(handlers);
     }
     let why = match type_name {

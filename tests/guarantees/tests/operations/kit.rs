@@ -225,3 +225,31 @@ async fn a_source_is_asked_for_and_a_missing_table_is_named() {
         "{found}"
     );
 }
+
+#[inbox_handler(consumer = "ledger", on = "OrderPlcaed")]
+async fn misspelt(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_typo_that_another_consumer_hides_is_in_the_log_of_the_test_once() {
+    let (sandbox, (log, _guard)) = (
+        sqlx::Postgres::fresh(2).await,
+        inbox_guarantees::EventLog::of_thread(),
+    );
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox
+            .register(postgres::inline::handler())
+            .register(misspelt::handler())
+    })
+    .await;
+    inbox.deliver_all(["m-1", "m-2"].map(order)).await;
+    assert_eq!(
+        log.text()
+            .matches(r#"which takes "OrderPlcaed"; if that is a typo"#)
+            .count(),
+        1,
+        "{}",
+        log.text()
+    );
+}
