@@ -144,6 +144,11 @@ where
             trial.send(&process.broker);
             finish(&process, &trial, "whose statement failed once").await;
             let Some(statement) = process.fault.take() else {
+                assert!(
+                    passed > 0,
+                    "no statement could be made to fail, so nothing was checked\n\
+                     help: run statements on `&mut *tx`, or call the other three checks by their names"
+                );
                 return;
             };
             assert!(
