@@ -6,7 +6,7 @@ use super::attempts;
 use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
 use super::dialect::{Dialect, TableNames, count_up_to};
 use super::driver::{Query, Row};
-use super::time::moment;
+use super::time::{microseconds, moment};
 use crate::dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
     DeadLetterState, ExistingEntry, StoredDeadLetter,
@@ -262,6 +262,12 @@ async fn search<Db: Dialect>(
         DeadLetterState::All => "TRUE",
     });
     conditions.extend(query.through.map(|id| format!(" AND id <= {id}")));
+    let failed = Db::epoch_microseconds("last_failed_at");
+    conditions.extend(
+        query
+            .failed_by
+            .map(|time| format!(" AND {failed} <= {}", microseconds(time))),
+    );
     let mut values = Vec::new();
     for (column, value) in [
         ("consumer_name", query.consumer.as_deref()),

@@ -1,5 +1,7 @@
 //! Filters and paging for lists of dead letters.
 
+use std::time::SystemTime;
+
 use super::reason::DeadLetterReason;
 
 /// Which dead letters are asked for: all conditions hold together.
@@ -24,6 +26,7 @@ pub struct DeadLetterQuery {
     pub(crate) page_size: u32,
     pub(crate) after: Option<i64>,
     pub(crate) through: Option<i64>,
+    pub(crate) failed_by: Option<SystemTime>,
 }
 
 /// Whether a dead letter waits for somebody's decision.
@@ -74,10 +77,19 @@ impl DeadLetterQuery {
             page_size: 50,
             after: None,
             through: None,
+            failed_by: None,
         }
     }
 
-    /// Only those up to this number: what somebody has seen, without what has come since.
+    /// Only those that have not failed since this time, by the database's clock: what somebody has seen. A number would not
+    /// do, since a replayed entry that fails again keeps its own.
+    #[must_use]
+    pub const fn failed_by(mut self, time: SystemTime) -> Self {
+        self.failed_by = Some(time);
+        self
+    }
+
+    /// Only those up to this number.
     #[must_use]
     pub const fn through(mut self, id: i64) -> Self {
         self.through = Some(id);

@@ -288,6 +288,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// [`Capabilities::redelivery_window`]: crate::adapter::Capabilities::redelivery_window
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.config.settings.retention = retention;
+        self.config.is_retention_given = true;
         self
     }
 
@@ -318,6 +319,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Removes nothing: this process sends no delete, and the tables grow unless another one does, or a program of
     /// yours. The [retention](Self::retention) still says how long claims are kept, and must be long enough.
+    /// `inbox purge` goes by it only if it was given; else that keeps everything too.
     pub const fn without_purge(mut self) -> Self {
         self.config.purge = None;
         self

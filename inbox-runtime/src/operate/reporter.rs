@@ -9,11 +9,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
 use tokio_util::sync::CancellationToken;
 
-use super::access::Access;
+use super::access::{Access, Plain};
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::limited;
 use crate::model::{Context, LONGEST_RETENTION};
 use crate::observe::{Condition, Counts, show_survey};
+use crate::wait::Permit;
 
 /// How long a minute's figures are kept.
 const HISTORY: Duration = Duration::from_mins(62);
@@ -23,14 +24,18 @@ const REPORTS_PER_SURVEY: u32 = 6;
 
 const REPORT_LIMIT: Duration = Duration::from_secs(60);
 
+const POOL_WAIT: Duration = Duration::from_millis(250);
+
+/// When a survey that never ended is tried again.
+const SURVEY_TURN: Duration = Duration::from_mins(5);
+
 /// How long a shutdown waits for the last report.
 const FAREWELL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
-    /// Until they are written.
-    retentions: Option<Retentions>,
+    retentions: Retentions,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -42,7 +47,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         Self {
             cx,
             interval,
-            retentions: Some(retentions),
+            retentions,
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -80,19 +85,19 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     async fn write_figures(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
         let (cx, access) = (&*self.cx, Access::of(&self.cx));
-        let _turn = cx.turn_to_write().await;
-        let mut conn = access.connection().await?;
+        let (_turn, mut conn) = self.writer().await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
         let mut rows = ReportRows::<Db>::new(conn.get(), access.statements());
-        if let Some(retentions) = self.retentions.as_ref().filter(|known| !known.0.is_empty()) {
+        // Every minute, or an old version that starts during a deploy would have the last word.
+        if report.minute != self.report.minute && !self.retentions.0.is_empty() {
             // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
             for name in counts
                 .keys()
                 .filter(|name| !name.is_empty() || counts.len() == 1)
             {
-                rows.put(name, retentions, LONGEST_RETENTION).await?;
+                rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
             }
         }
         rows.put(
@@ -103,8 +108,20 @@ impl<Db: InboxDatabase> Reporter<Db> {
         .await?;
         conn.finish().await?;
         (self.report, self.counts) = (report, counts);
-        (self.retentions, self.reported_at) = (None, Instant::now());
+        self.reported_at = Instant::now();
         Ok(())
+    }
+
+    /// While we have the turn the worker stands still, so it is not kept for a pool that is busy.
+    async fn writer(&self) -> sqlx::Result<(Option<Permit>, Plain<Db>)> {
+        let turn = self.cx.turn_to_write().await;
+        let limit = if turn.is_some() {
+            POOL_WAIT
+        } else {
+            REPORT_LIMIT
+        };
+        let conn = tokio::time::timeout(limit, Access::of(&self.cx).connection()).await;
+        Ok((turn, conn.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 
     fn next_report(
@@ -143,10 +160,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
             access.statements(),
             self.interval * (REPORTS_PER_SURVEY - 1),
         );
-        let turn = cx.turn_to_write().await;
-        let mut conn = access.connection().await?;
+        let (turn, mut conn) = self.writer().await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let is_ours = rows.take_turn::<Survey>("", time).await?;
+        let is_ours = rows.take_turn::<Survey>("", SURVEY_TURN).await?;
         let mut survey = rows.all::<Survey>(1).await?.pop().map(|filed| filed.report);
         drop(turn);
         if is_ours {

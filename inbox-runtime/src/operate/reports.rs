@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Expiring, Filed, Report, TableSize, Unfinished};
 use serde::{Deserialize, Serialize};
 
-use crate::model::Settings;
+use crate::model::{LONGEST_RETENTION, Settings};
 use crate::observe::Counts;
 
 /// One process in one minute.
@@ -61,7 +61,17 @@ impl Figures {
 
 /// How long each kind of row is kept, of those that somebody knows about.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<String, Duration>")]
 pub(crate) struct Retentions(pub(crate) BTreeMap<Expiring, Duration>);
+
+/// A kind that only a later version knows must not hide the others.
+impl From<BTreeMap<String, Duration>> for Retentions {
+    fn from(all: BTreeMap<String, Duration>) -> Self {
+        let known =
+            |(rows, time): (String, _)| Some((serde_json::from_value(rows.into()).ok()?, time));
+        Self(all.into_iter().filter_map(known).collect())
+    }
+}
 
 impl Report for Retentions {
     const KIND: &'static str = "retention";
@@ -79,6 +89,12 @@ impl Retentions {
         ];
         let known = all.into_iter().filter(|(is_known, ..)| *is_known);
         Self(known.map(|(_, rows, time)| (rows, time)).collect())
+    }
+
+    pub(crate) fn keep_everything(&mut self) {
+        self.0
+            .values_mut()
+            .for_each(|time| *time = LONGEST_RETENTION);
     }
 
     /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.

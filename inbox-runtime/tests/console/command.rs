@@ -2,13 +2,22 @@
 
 use std::process::Stdio;
 
-use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase as _, eventually, on_each_database};
+use inbox_guarantees::{DROP_INBOX_TABLES, Sandbox, TestDatabase, eventually, on_each_database};
 use serde_json::{Value, json};
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::scene::Scene;
+
+fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
+    let scheme = if sandbox.url.starts_with('/') {
+        "sqlite:"
+    } else {
+        ""
+    };
+    format!("{scheme}{}", sandbox.url)
+}
 
 fn command(url: &str, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_inbox"));
@@ -44,7 +53,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_bad_night_is_found_and_put_right() {
         let scene = Scene::<Db>::new().await;
-        let url = &scene.sandbox.url;
+        let url = &url_of(&scene.sandbox);
         let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });
         eventually("the figures of billing", || async {
             let found = &asked(url, "status", 1).await["consumers"][0];
@@ -81,6 +90,8 @@ on_each_database! {
         inbox(url, "outbox retry --all --yes", 0).await;
         scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
         scene.until(7, "ledger").await;
+        let replayed = scene.id("inbox_dead_letters WHERE message_id = 'bad-1'").await;
+        assert_eq!(asked(url, &format!("dead-letters replay {replayed} --force --yes"), 0).await["changed"], 0);
         let booked = ["ok-1", "bad-1", "slow-1", "loud-1", "bad-2", "ok-2", "ok-3"];
         scene.sandbox.assert_stored_exactly(booked.map(str::to_owned)).await;
 
@@ -103,7 +114,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn size_and_purge_go_by_the_longest_retention_that_inboxes_have_stored() {
         let scene = Scene::<Db>::new().await;
-        let (url, pool) = (&scene.sandbox.url, &scene.sandbox.pool);
+        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         scene.running.stop().await;
         for (id, days) in [("ok-1", 20), ("loud-1", 10)] {
             let then = Db::in_seconds(-days * 86_400);
@@ -120,6 +131,9 @@ on_each_database! {
         assert!(inbox(url, "purge", 1).await.contains("purge 1 rows that are older than their retention (claims: 15 days)"));
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
+        let later = r#"{"Claims":{"secs":8640000,"nanos":0},"Unheard":{"secs":1,"nanos":0}}"#;
+        Db::run(pool, &format!("UPDATE inbox_reports SET report = '{later}' WHERE name = 'invoices'")).await;
+        assert!(inbox(url, "purge --yes", 0).await.contains("claims: 100 days"), "by what a later version has stored");
         Db::run(pool, "DELETE FROM inbox_reports").await;
         assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has stored its retention"));
     }
@@ -127,15 +141,17 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn check_names_what_is_missing_and_both_ways_to_migrate_make_it() {
         let sandbox = Db::fresh(2).await;
+        let url = &url_of(&sandbox);
         Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
-        assert!(inbox(&sandbox.url, "check", 1).await.contains("inbox_dead_letters"));
-        inbox(&sandbox.url, "status", 2).await;
-        inbox(&sandbox.url, "migrate", 0).await;
-        inbox(&sandbox.url, "check", 0).await;
+        assert!(inbox(url, "check", 1).await.contains("inbox_dead_letters"));
+        inbox(url, "status", 2).await;
+        inbox(url, "migrate", 0).await;
+        inbox(url, "check", 0).await;
+        assert_eq!(asked(url, "status", 1).await["changes"][0]["who"], "ada");
 
-        let (kind, names) = (sandbox.url.split(':').next().unwrap(), "--prefix mine --table processed=claims");
+        let (kind, names) = (url.split(':').next().unwrap(), "--prefix mine --table processed=claims");
         Db::run(&sandbox.pool, &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await).await;
-        assert_eq!(asked(&sandbox.url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
+        assert_eq!(asked(url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
     }
 }
 

@@ -139,18 +139,14 @@ async fn a_person_finds_the_failure_reads_it_replays_it_and_sees_it_processed() 
     browser
         .sees("delete for good 2 dead letters, in the name of ada")
         .await;
-    scene
-        .broker
-        .publish("orders", inbox_runtime::Envelope::new("no JSON").id("late"));
-    scene
-        .until(3, "inbox_dead_letters WHERE replayed_at IS NULL")
-        .await;
+    let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
+    Postgres::run(&scene.sandbox.pool, fails_again).await;
     browser.click("Yes, do it", "").await;
     browser.sees("2 deleted").await;
     scene
         .until(
             1,
-            "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'late'",
+            "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
         )
         .await;
     scene.running.stop().await;
@@ -180,6 +176,7 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
         (&[][..], token),
         (&[cookie], "guessed"),
         (&[cookie, ("sec-fetch-site", "same-site")], token),
+        (&[cookie, ("origin", "http://127.0.0.1:1")], token),
         (&[cookie, ("x-guest", "")], token),
     ] {
         assert_eq!(

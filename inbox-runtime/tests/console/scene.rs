@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, eventually, order};
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx};
@@ -103,13 +104,18 @@ impl<Db: Served> Scene<Db> {
         let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
         let [charge, invoice] = Db::handlers();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+            // Without delays of its own, so that what waits does so in the database.
+            .source(
+                "orders",
+                broker.queue("orders").behave_as(Capabilities::new()),
+            )
             .source("bills", broker.queue("bills"))
             .register(charge)
             .register(invoice)
             .relay(world.clone())
             .state(world.clone())
             .without_purge()
+            .retention(Duration::from_hours(15 * 24))
             .poll_interval(Duration::from_millis(100))
             .report_interval(Duration::from_millis(200));
         let running = Running::start(inbox.build().await.unwrap());

@@ -47,9 +47,9 @@ pub struct ReplayRecord {
 
 impl Scan<'_> {
     /// Leaves out what a replay has queued, and what was not done when it began.
-    pub const fn continue_replay(&mut self, record: &ReplayRecord) {
+    pub fn continue_replay(&mut self, record: &ReplayRecord) {
         self.after = record.last_row;
-        self.ended_by = Some(record.started_at);
+        self.end_by(record.started_at);
         if record.finished_at.is_some() {
             self.through = record.last_row;
         }

@@ -132,6 +132,11 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Leaves out what has ended after this time.
+    pub fn end_by(&mut self, time: SystemTime) {
+        self.ended_by = Some(self.ended_by.map_or(time, |before| before.min(time)));
+    }
+
     /// Leaves out this row and those before it.
     pub const fn continue_after(&mut self, row: &RowKey) {
         self.after = row.id;

@@ -43,7 +43,23 @@ pub(super) async fn run<Db: InboxDatabase>(verb: Verb, options: &Options) -> Ans
             true
         }
         Verb::Migrate { .. } => {
-            migrate_tables(&connect::<Db>(options).await?, &tables).await?;
+            let pool = connect::<Db>(options).await?;
+            migrate_tables(&pool, &tables).await?;
+            // A deploy's script may have no name, and what else is wrong is for `check` to say.
+            if let (Ok(by), Ok(operator)) = (
+                operator_name(options),
+                Operator::open(pool, &tables, options.behind_pooler).await,
+            ) {
+                let what = format!("migrate to {}", Db::MIGRATIONS.len());
+                operator
+                    .note(
+                        &format!("{what} {:016x}", fastrand::u64(..)),
+                        &what,
+                        &by,
+                        Some("done".to_owned()),
+                    )
+                    .await?;
+            }
             screen.say(&format!(
                 "The tables are up to date, at migration {}.",
                 Db::MIGRATIONS.len()
@@ -235,6 +251,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 selection: choice.selection(),
                 id: replay_id,
                 why,
+                counted_at: None,
             },
             Verb::Outbox(Outbox::Retry(which)) => {
                 which.number.map_or(Act::RetryAllOutbox, Act::RetryOutbox)
@@ -317,7 +334,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
     }
 
     async fn act(&mut self, act: Act) -> Answer {
-        let (by, plan) = (self.operator_name()?, self.operator.plan(act).await?);
+        let (by, plan) = (operator_name(self.options)?, self.operator.plan(act).await?);
         if plan.needs_consent && plan.count > 0 && !self.options.yes && !consents(&plan.what) {
             return Ok(false);
         }
@@ -353,7 +370,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
     }
 
     async fn dashboard(self, port: u16, allow_changes: bool) -> Answer {
-        let by = allow_changes.then(|| self.operator_name()).transpose()?;
+        let by = allow_changes
+            .then(|| operator_name(self.options))
+            .transpose()?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.map_err(|error| {
             format!("port {port} cannot be had ({error}); choose another with --port")
@@ -371,18 +390,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         page.serve(listener, shutdown_signal()).await?;
         Ok(true)
     }
+}
 
-    fn operator_name(&self) -> Result<String, BoxError> {
-        let login = || {
-            ["SUDO_USER", "USER", "USERNAME"]
-                .iter()
-                .find_map(|name| std::env::var(name).ok())
-        };
-        Ok(self
-            .options
-            .by
-            .clone()
-            .or_else(login)
-            .ok_or("every change names who made it: add --by NAME")?)
-    }
+fn operator_name(options: &Options) -> Result<String, BoxError> {
+    let login = || {
+        ["SUDO_USER", "USER", "USERNAME"]
+            .iter()
+            .find_map(|name| std::env::var(name).ok())
+    };
+    Ok(options
+        .by
+        .clone()
+        .or_else(login)
+        .ok_or("every change names who made it: add --by NAME")?)
 }

@@ -26,8 +26,8 @@ pub(super) async fn change<Db: InboxDatabase>(
     let plan = operator.plan(act(form)?).await?;
     let back = visit.params.without("done");
     if plan.needs_consent && form.get("sure").is_none() {
-        let through = match &plan.act {
-            Act::ReplayAll(filter) | Act::DiscardAll(filter) => filter.through,
+        let counted_at = match &plan.act {
+            Act::ReplayAll(filter) | Act::DiscardAll(filter) => filter.counted_at,
             _ => None,
         };
         let question = html! {
@@ -35,7 +35,7 @@ pub(super) async fn change<Db: InboxDatabase>(
             p { "This will " strong { (line(&plan.what)) } ", in the name of " (line(&by)) "." }
             form.heading method="post" {
                 @for name in ["token", "act", "number"] { input type="hidden" name=(name) value=[form.get(name)]; }
-                input type="hidden" name="through" value=[through];
+                input type="hidden" name="counted_at" value=[counted_at];
                 button name="sure" value="yes" { "Yes, do it" }
                 a href=(back.link()) { "No, go back" }
             }

@@ -38,11 +38,17 @@ impl Token {
         })
     }
 
-    /// Whether a form is from this page. A neighbour on another port or subdomain can set the cookie, but not that header.
+    /// Whether a form is from this page. A neighbour on another port or subdomain can set the cookie, but not these headers.
     pub(super) fn admits(&self, headers: &HeaderMap, repeated: Option<&str>) -> bool {
-        let is_from_here = headers
-            .get("sec-fetch-site")
-            .is_none_or(|site| site == "same-origin");
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let is_from_here = match (text("sec-fetch-site"), text("origin")) {
+            (Some(site), _) => site == "same-origin",
+            // Over plain HTTP, browsers send only this.
+            (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, host)| {
+                [text("host"), text("x-forwarded-host")].contains(&Some(host))
+            }),
+            (None, None) => true,
+        };
         is_from_here && repeated == Some(&self.text)
     }
 

@@ -42,6 +42,7 @@ impl Params {
             message_type: text("type"),
             message_id: text("message_id"),
             through: self.number("through")?,
+            counted_at: self.number("counted_at")?,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Every change that an operator can make: first said in words, then done, and noted with who did it.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::{
     FailureText, InboxDatabase, OutboxSize, ReplayRequest, ReportRows, Selection, Sleepers,
@@ -31,6 +31,7 @@ pub(crate) enum Act {
         selection: Selection,
         id: String,
         why: String,
+        counted_at: Option<SystemTime>,
     },
     RetryOutbox(i64),
     RetryAllOutbox,
@@ -86,7 +87,13 @@ impl<Db: InboxDatabase> Operator<Db> {
                 1,
                 format!("let its aggregate go on without message {head}, out of order"),
             ),
-            Act::ReplayStored { selection, why, .. } => {
+            Act::ReplayStored {
+                selection,
+                why,
+                counted_at,
+                ..
+            } => {
+                *counted_at = Some(self.now().await?);
                 let count = self.stored.dry_run(selection).await?.messages;
                 (
                     count,
@@ -142,7 +149,7 @@ impl<Db: InboxDatabase> Operator<Db> {
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<Done, OperatorError> {
         check_name(by)?;
-        self.note(plan, by, None).await?;
+        self.note(&plan.name, &plan.what, by, None).await?;
         let done = self.act(&plan.act, by, progress).await;
         let result = match &done {
             Ok(done) => done.text.clone(),
@@ -150,19 +157,25 @@ impl<Db: InboxDatabase> Operator<Db> {
         };
         tracing::info!(by, what = plan.what, result, "an operator has acted");
         // It is done whether or not its end can be noted.
-        let _ = self.note(plan, by, Some(result)).await;
+        let _ = self.note(&plan.name, &plan.what, by, Some(result)).await;
         done
     }
 
-    async fn note(&self, plan: &Plan, by: &str, result: Option<String>) -> sqlx::Result<()> {
+    pub(crate) async fn note(
+        &self,
+        name: &str,
+        what: &str,
+        by: &str,
+        result: Option<String>,
+    ) -> sqlx::Result<()> {
         let report = ActReport {
             by: by.to_owned(),
-            what: plan.what.clone(),
+            what: what.to_owned(),
             result,
         };
         let mut conn = self.access.connection().await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), self.access.statements());
-        rows.put(&plan.name, &report, KEPT).await?;
+        rows.put(name, &report, KEPT).await?;
         conn.finish().await
     }
 
@@ -174,6 +187,10 @@ impl<Db: InboxDatabase> Operator<Db> {
     ) -> Result<Done, OperatorError> {
         Ok(match act {
             Act::Replay(id) => replayed(self.dead_letters.replay(*id, by).await?),
+            // Two people may have the same question open.
+            Act::ReplayAnyway(id) if !self.dead_letters.show(*id).await?.entry.is_open() => {
+                Done::new(0, "it was replayed before, so nothing is done")
+            }
             Act::ReplayAnyway(id) => replayed(self.dead_letters.replay_anyway(*id, by).await?),
             Act::ReplayAll(filter) => self.replay_all(filter, by, progress).await?,
             Act::Discard(id) => {
@@ -187,11 +204,16 @@ impl<Db: InboxDatabase> Operator<Db> {
                 self.stored.skip(*head, by).await?;
                 Done::new(1, "the aggregate goes on; the dead letter stays open")
             }
-            Act::ReplayStored { selection, id, why } => {
+            Act::ReplayStored {
+                selection,
+                id,
+                why,
+                counted_at,
+            } => {
                 let request = ReplayRequest { id, by, why };
                 let replayed = self
                     .stored
-                    .replay(selection, request, |now| progress(now.done))
+                    .replay_done_by(selection, *counted_at, request, |now| progress(now.done))
                     .await?;
                 Done::new(replayed.queued, replayed.to_string())
             }
@@ -217,8 +239,12 @@ impl<Db: InboxDatabase> Operator<Db> {
         verb: &str,
         filter: &mut Filter,
     ) -> Result<(u64, String), OperatorError> {
-        let newest = self.dead_letters.list(&filter.query().page_size(1)).await?;
-        filter.through = Some(newest.entries.first().map_or(0, |entry| entry.id));
+        let now = self
+            .now()
+            .await?
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        filter.counted_at = filter.counted_at.or(now.as_micros().try_into().ok());
         let count = self.dead_letters.count(&filter.query()).await?;
         let conditions = filter.conditions().into_iter();
         let conditions =

@@ -166,7 +166,7 @@ impl<Db: InboxDatabase> Operator<Db> {
             return Err(OperatorError::NoRetention);
         }
         let clock = Clock::new(std::time::Duration::ZERO);
-        clock.note(self.access.read(|conn, _| Box::pin(Db::now(conn))).await?);
+        clock.note(self.now().await?);
         let cutoffs = retentions
             .0
             .iter()

@@ -1,5 +1,7 @@
 //! A choice of dead letters, as a person types it.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use inbox_core::{DeadLetterQuery, DeadLetterReason};
 
 /// All conditions hold together.
@@ -24,6 +26,9 @@ pub(crate) struct Filter {
     /// Only those up to this number
     #[cfg_attr(feature = "cli", arg(long, value_name = "NUMBER"))]
     pub(crate) through: Option<i64>,
+    /// When they were counted, in microseconds since 1970. What has failed since is left out.
+    #[cfg_attr(feature = "cli", arg(skip))]
+    pub(crate) counted_at: Option<i64>,
 }
 
 impl Filter {
@@ -40,6 +45,12 @@ impl Filter {
             .message_id
             .iter()
             .fold(query, DeadLetterQuery::message_id);
+        let counted_at = self
+            .counted_at
+            .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_micros(time.unsigned_abs())));
+        query = counted_at
+            .into_iter()
+            .fold(query, DeadLetterQuery::failed_by);
         self.through
             .into_iter()
             .fold(query, DeadLetterQuery::through)

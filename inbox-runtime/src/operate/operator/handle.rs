@@ -1,7 +1,7 @@
 //! An operator's way to the tables, and what is read of them.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{
     ClaimKey, DeadLetterEntry, Ended, Filed, Finding, InboxDatabase, OutboxEntry, OutboxState,
@@ -9,6 +9,7 @@ use inbox_core::{
     WaitingEntry,
 };
 use sqlx::Pool;
+use tokio::sync::Mutex;
 
 use crate::observe::Clock;
 use crate::operate::access::{Access, CLAIM_TIMEOUT};
@@ -25,6 +26,8 @@ pub(crate) struct Operator<Db: InboxDatabase> {
     pub(crate) dead_letters: DeadLetters<Db>,
     pub(crate) stored: StoredMessages<Db>,
     pub(crate) outbox: Outbox<Db>,
+    /// For the times when no inbox measures the tables.
+    pub(super) own_survey: Mutex<Option<(Instant, Survey)>>,
 }
 
 impl<Db: InboxDatabase> Operator<Db> {
@@ -46,6 +49,7 @@ impl<Db: InboxDatabase> Operator<Db> {
             },
             dead_letters,
             access,
+            own_survey: Mutex::default(),
         })
     }
 
@@ -76,6 +80,10 @@ impl<Db: InboxDatabase> Operator<Db> {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).all(most).await })
         });
         reading.await
+    }
+
+    pub(super) async fn now(&self) -> Result<SystemTime, OperatorError> {
+        self.access.read(|conn, _| Box::pin(Db::now(conn))).await
     }
 
     /// Measures the tables now.

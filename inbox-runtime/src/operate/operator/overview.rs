@@ -1,7 +1,7 @@
 //! All processes at one glance, from what they have reported.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use inbox_core::{Filed, InboxDatabase, SurveyRows};
 
@@ -69,7 +69,10 @@ impl<Db: InboxDatabase> Operator<Db> {
         };
         let survey = match self.reports(1).await?.pop().filter(is_recent) {
             Some(filed) => filed.report,
-            None => self.survey().await?,
+            None => match &mut *self.own_survey.lock().await {
+                Some((made, survey)) if made.elapsed() < REMEMBERED => survey.clone(),
+                own => own.insert((Instant::now(), self.survey().await?)).1.clone(),
+            },
         };
         let mut overview = Overview {
             processes: Vec::new(),

@@ -1,7 +1,7 @@
 //! Queues messages that are done once more, in batches that each move the replay's record forward.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{
     Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Selection,
@@ -66,6 +66,18 @@ impl<Db: InboxDatabase> StoredMessages<Db> {
         &self,
         selection: &Selection,
         request: ReplayRequest<'_>,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<Replayed, OperatorError> {
+        self.replay_done_by(selection, None, request, progress)
+            .await
+    }
+
+    /// Leaves out what was done after `time`: while somebody was asked, for instance.
+    pub(crate) async fn replay_done_by(
+        &self,
+        selection: &Selection,
+        time: Option<SystemTime>,
+        request: ReplayRequest<'_>,
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<Replayed, OperatorError> {
         check_text("what the replay is called", request.id, LONGEST_NAME)?;
@@ -75,6 +87,9 @@ impl<Db: InboxDatabase> StoredMessages<Db> {
 
         let mut record = self.replay_record(request.id).await?;
         let mut scan = Scan::new(selection, Ended::Done);
+        if let Some(time) = time {
+            scan.end_by(time);
+        }
         let mut total = 0;
         if let Some(record) = &record {
             check_selection(record, selection)?;
