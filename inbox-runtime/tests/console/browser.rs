@@ -32,7 +32,7 @@ impl Browser {
             }
         };
         let profile = tempfile::tempdir().unwrap();
-        let switches = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking \
+        let switches = "--headless --hide-scrollbars --disable-gpu --disable-quic --no-first-run --disable-background-networking \
                         --disable-component-update --disable-sync --disable-dev-shm-usage --remote-debugging-pipe";
         let mut args = Vec::from_iter(switches.split(' ').map(str::to_owned));
         args.push(format!("--user-data-dir={}", profile.path().display()));
