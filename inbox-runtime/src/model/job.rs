@@ -22,6 +22,8 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) receipt: Arc<Receipt>,
     /// Or why there is none.
     pub(crate) handler: Result<Arc<Registered<Db>>, String>,
+    /// Instead of a handler, the one that nearly takes its type. The dead letter is its consumer's.
+    pub(crate) missed: Option<Arc<Registered<Db>>>,
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The largest group that it may join. A [fresh](Self::is_fresh) job joins any.
     pub(crate) group_limit: Option<usize>,
@@ -75,6 +77,7 @@ impl<Db: InboxDatabase> Job<Db> {
             route,
             receipt,
             handler,
+            missed: None,
             status: Status::Open,
             conflicts: 0,
             lost_connections: 0,

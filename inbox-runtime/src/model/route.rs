@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use inbox_core::{
-    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy,
+    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy, Peer,
 };
 
-use super::handler::Registered;
+use super::handler::{Registered, takes_type};
 use super::typos::Typos;
 use crate::observe::Counters;
 
@@ -40,6 +40,22 @@ impl<Db: InboxDatabase> Route<Db> {
             unrouted: Arc::clone(&self.unrouted),
             typos: Typos::default(),
         }
+    }
+
+    /// The handlers that have a typo in `on`, as it seems, while another consumer takes the message.
+    pub(crate) fn near_misses(&self, envelope: &Envelope) -> Vec<Arc<Registered<Db>>> {
+        if self.handlers.len() < 2 || self.capabilities.peer == Peer::Client {
+            return Vec::new();
+        }
+        let is_taken = |name: &str| {
+            self.handlers
+                .iter()
+                .any(|handler| takes_type(&handler.spec, Some(name)))
+        };
+        let name = envelope
+            .type_name()
+            .filter(|name| is_taken(name) && !self.ignored.contains(&**name));
+        name.map_or_else(Vec::new, |name| self.typos.missing(&name, &self.handlers))
     }
 
     pub(crate) fn ordering_key<'e>(

@@ -1,49 +1,54 @@
-//! Notices a type that a handler misses by one letter. While another consumer takes it, nothing else would.
+//! Finds handlers that miss a type by one letter. While another consumer takes it, nothing else would be noticed.
 
-use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use inbox_core::HandlerSpec;
+use inbox_core::InboxDatabase;
 
-use super::handler::takes_type;
-use super::wording::place;
+use super::handler::{Registered, takes_type};
 
 /// Types come from producers, so there may be any number.
 const MOST_TYPES: usize = 1000;
 
-/// The types that were looked at.
+/// For each type that was looked at, the places of the handlers that miss it.
 #[derive(Default)]
-pub(crate) struct Typos(Mutex<HashSet<String>>);
+pub(crate) struct Typos(Mutex<HashMap<String, Vec<usize>>>);
 
 impl Typos {
-    /// Logs an error, once for each type.
-    pub(crate) fn look_at<'s>(
+    /// One handler for each consumer that does not take the type, and nearly does. `all` is the same in every call.
+    pub(super) fn missing<Db: InboxDatabase>(
         &self,
         type_name: &str,
-        specs: impl Iterator<Item = &'s HandlerSpec> + Clone,
-    ) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.contains(type_name) || seen.len() >= MOST_TYPES {
-            return;
-        }
-        seen.insert(type_name.to_owned());
-        let all = specs.clone();
-        for spec in specs {
-            let is_served = all
-                .clone()
-                .any(|other| other.consumer == spec.consumer && takes_type(other, Some(type_name)));
-            if let Some(named) = spec
-                .on
+        all: &[Arc<Registered<Db>>],
+    ) -> Vec<Arc<Registered<Db>>> {
+        let handlers = |places: &[usize]| {
+            places
                 .iter()
-                .find(|named| !is_served && is_nearly(named, type_name))
+                .filter_map(|place| all.get(*place).cloned())
+                .collect()
+        };
+        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(places) = seen.get(type_name) {
+            return handlers(places);
+        }
+        let takers = all
+            .iter()
+            .filter(|handler| takes_type(&handler.spec, Some(type_name)));
+        let mut served = Vec::from_iter(takers.map(|handler| handler.spec.consumer));
+        let mut places = Vec::new();
+        for (place, handler) in all.iter().enumerate() {
+            let spec = &handler.spec;
+            if !served.contains(&spec.consumer)
+                && spec.on.iter().any(|named| is_nearly(named, type_name))
             {
-                tracing::error!(
-                    "messages of type {type_name:?} are acknowledged without {}, which takes {named:?}; if that is a typo \
-                     in its `on`, correct it and have them sent again",
-                    place(spec)
-                );
+                served.push(spec.consumer);
+                places.push(place);
             }
         }
+        if seen.len() < MOST_TYPES {
+            seen.insert(type_name.to_owned(), places.clone());
+        }
+        handlers(&places)
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
     Context, Job, Receipt, Registered, Route, Status, Stored, handler_of_row, list, listens_to,
-    takes_type,
+    place, takes_type,
 };
 
 /// Why no handler gets a message.
@@ -29,6 +29,12 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     stored: Option<Arc<Stored>>,
 ) {
     let handlers = handlers(route, &delivery.envelope, stored.as_deref());
+    let near_misses = match &handlers {
+        Ok(handlers) if stored.is_none() && handlers.len() < route.handlers.len() => {
+            route.near_misses(&delivery.envelope)
+        }
+        _ => Vec::new(),
+    };
     let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
     let receipt = Arc::new(Receipt {
         at: Instant::now(),
@@ -38,12 +44,25 @@ pub(super) fn enqueue<Db: InboxDatabase>(
         stored,
         is_redelivered: delivery.redelivered || earlier_deliveries > 0,
         earlier_deliveries,
-        jobs: handlers.as_ref().map_or(1, SmallVec::len),
+        jobs: handlers.as_ref().map_or(1, SmallVec::len) + near_misses.len(),
         acked_jobs: 0.into(),
     });
     let job =
         |(envelope, receipt), handler| Job::new(envelope, Arc::clone(route), receipt, handler);
     let parts = (delivery.envelope, receipt);
+    for handler in near_misses {
+        let why = format!(
+            "messages of type {:?} miss {}, which takes {}; if that is a typo in its `on`, correct it and replay them, else \
+             add the type to the builder's `.ignore([..])`",
+            parts.0.type_name().unwrap_or_default(),
+            place(&handler.spec),
+            list(handler.spec.on.iter().copied())
+        );
+        cx.queue.push(Job {
+            missed: Some(handler),
+            ..job(parts.clone(), Err(why))
+        });
+    }
     match handlers {
         // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
         Ok(handlers) => {
@@ -84,20 +103,14 @@ fn handlers<Db: InboxDatabase>(
     let takes = |handler: &&Arc<Registered<Db>>| {
         listens_to(&handler.spec, &route.source) && takes_type(&handler.spec, type_name)
     };
-    let handlers: SmallVec<_> = match stored.and_then(|stored| stored.consumer.as_deref()) {
+    let consumer = stored.and_then(|stored| stored.consumer.as_deref());
+    let handlers: SmallVec<_> = match consumer {
         Some(consumer) => SmallVec::from_iter(
             handler_of_row(&route.handlers, consumer, &route.source, type_name).cloned(),
         ),
         None => route.handlers.iter().filter(takes).cloned().collect(),
     };
     if !handlers.is_empty() {
-        if let Some(name) =
-            type_name.filter(|_| stored.is_none() && handlers.len() < route.handlers.len())
-        {
-            route
-                .typos
-                .look_at(name, route.handlers.iter().map(|handler| &handler.spec));
-        }
         return Ok(handlers);
     }
     let why = match type_name {
@@ -105,15 +118,18 @@ fn handlers<Db: InboxDatabase>(
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; let the producer set the \
                  type, or leave `on` off a handler",
-                types_taken(route)
+                types_taken(route, consumer)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),
         },
         Some(name) if !route.ignored.contains(name) => {
             format!(
-                "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
+                "no handler{} takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
                  builder's `.ignore([..])`",
-                types_taken(route)
+                consumer
+                    .map(|name| format!(" of `{name}`"))
+                    .unwrap_or_default(),
+                types_taken(route, consumer)
             )
         }
         // Somebody wants it processed, so it must not vanish in a process that ignores it.
@@ -123,7 +139,10 @@ fn handlers<Db: InboxDatabase>(
     Err(Unrouted::Refused(why))
 }
 
-fn types_taken<Db: InboxDatabase>(route: &Route<Db>) -> String {
-    let types = route.handlers.iter().flat_map(|handler| handler.spec.on);
+fn types_taken<Db: InboxDatabase>(route: &Route<Db>, consumer: Option<&str>) -> String {
+    let specs = route.handlers.iter().map(|handler| &handler.spec);
+    let types = specs
+        .filter(|spec| consumer.is_none_or(|name| name == spec.consumer))
+        .flat_map(|spec| spec.on);
     list(BTreeSet::from_iter(types.copied()).into_iter())
 }

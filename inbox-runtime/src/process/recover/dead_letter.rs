@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use inbox_core::{
-    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, IdFrom, IdProblem,
-    InboxDatabase, Known, MessageId, OnDeadLetter, Peer, Reply, Session,
+    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, HandlerSpec,
+    IdFrom, IdProblem, InboxDatabase, Known, MessageId, OnDeadLetter, Peer, Reply, Session,
 };
 
 use super::pause::{unless_for_another_version, unless_paused};
@@ -199,10 +199,7 @@ async fn unclaimed<Db: InboxDatabase>(
 ) -> Outcome {
     unless_for_another_version(worker.cx, job, text)?;
     unless_paused(job, text)?;
-    let from = job
-        .handler
-        .as_ref()
-        .map_or(IdFrom::MessageId, |handler| handler.spec.id);
+    let from = meant(job).map_or(IdFrom::MessageId, |spec| spec.id);
     let id = job.id(from).ok();
     let letter = letter_of(job, id.as_ref().map(MessageId::as_str), reason, text);
     let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id) else {
@@ -222,13 +219,18 @@ async fn unclaimed<Db: InboxDatabase>(
     }
 }
 
+fn meant<Db: InboxDatabase>(job: &Job<Db>) -> Option<&HandlerSpec> {
+    let handler = job.handler.as_ref().ok().or(job.missed.as_ref());
+    handler.map(|handler| &handler.spec)
+}
+
 fn letter_of<'a, Db: InboxDatabase>(
     job: &'a Job<Db>,
     id: Option<&'a str>,
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
-    let spec = job.handler.as_ref().ok().map(|handler| &handler.spec);
+    let spec = meant(job);
     let mut letter = DeadLetter::new(&job.route.source, &job.envelope, reason, text);
     letter.consumer = spec.map(|spec| spec.consumer).or(job.receipt.stored_for());
     letter.handler = spec.map(|spec| spec.name);

@@ -188,7 +188,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let refused = |failure: sqlx::Result<Option<String>>| {
             or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
         };
-        for handler in takers(route, message) {
+        for handler in takers(route, message).chain(&route.near_misses(message)) {
             let Ok(id) = route.id_of(message, handler.spec.id) else {
                 outcomes.push(refused(
                     rows.last_dead_letter(DeadLetterReason::InvalidId).await,

@@ -232,24 +232,26 @@ async fn misspelt(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<
 }
 
 #[tokio::test]
-async fn a_typo_that_another_consumer_hides_is_in_the_log_of_the_test_once() {
-    let (sandbox, (log, _guard)) = (
-        sqlx::Postgres::fresh(2).await,
-        inbox_guarantees::EventLog::of_thread(),
-    );
-    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
-        inbox
-            .register(postgres::inline::handler())
-            .register(misspelt::handler())
-    })
-    .await;
-    inbox.deliver_all(["m-1", "m-2"].map(order)).await;
-    assert_eq!(
-        log.text()
-            .matches(r#"which takes "OrderPlcaed"; if that is a typo"#)
-            .count(),
-        1,
-        "{}",
-        log.text()
-    );
+async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_ignored() {
+    for ignored in [None, Some("OrderPlaced")] {
+        let sandbox = sqlx::Postgres::fresh(2).await;
+        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
+            inbox
+                .register(postgres::inline::handler())
+                .register(misspelt::handler())
+                .ignore(ignored)
+        })
+        .await;
+        match (inbox.deliver(order("m-1")).await, ignored) {
+            (Outcome::DeadLetter(why), None) => assert!(
+                why.contains("takes `OrderPlcaed`; if that is a typo"),
+                "{why}"
+            ),
+            (outcome, _) => assert!(
+                outcome == Outcome::Processed && ignored.is_some(),
+                "{outcome:?}"
+            ),
+        }
+        sandbox.assert_stored_once("m-1").await;
+    }
 }
