@@ -262,7 +262,7 @@ async fn bad_lines(
         .map(|(reason, payload)| (orders::hash(&payload), reason))
         .collect();
     let mut all_kept = true;
-    screen.line("\nbad lines, as they are in the table inbox_dead_letters:");
+    screen.line("\nbad lines, as they are in the table inbox_dead_letters (without an id, each delivery has a row):");
     for (place, bad) in orders.bad().iter().enumerate() {
         let reason = match kept.get(&bad.payload) {
             Some(reason) => reason.as_str(),

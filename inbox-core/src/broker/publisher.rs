@@ -52,7 +52,9 @@ pub trait Publisher: Send + Sync {
 #[non_exhaustive]
 pub enum PublishError {
     /// The broker took it and knows no place to put it.
-    #[error("the broker cannot route the message to `{destination}`")]
+    #[error(
+        "the broker cannot route the message to `{destination}`; create that queue or topic, or start the consumer that declares it"
+    )]
     Unroutable {
         /// Where it should have gone.
         destination: String,

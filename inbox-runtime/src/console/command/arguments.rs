@@ -133,6 +133,7 @@ pub(super) enum DeadLetters {
     },
     /// Show one with its failure, headers and payload
     Show {
+        #[arg(value_parser = letter_number)]
         number: i64,
         /// Write only the payload, byte for byte, into a file or a pipe
         #[arg(long, conflicts_with = "json")]
@@ -153,7 +154,7 @@ pub(super) enum DeadLetters {
 #[derive(Debug, Args)]
 pub(super) struct Letters {
     /// As `list` shows it
-    #[arg(required_unless_present = "all", conflicts_with_all = ["all", "Filter"])]
+    #[arg(required_unless_present = "all", conflicts_with_all = ["all", "Filter"], value_parser = letter_number)]
     pub(super) number: Option<i64>,
     /// All open ones that the filters find
     #[arg(long)]
@@ -312,4 +313,9 @@ fn renaming(text: &str) -> Result<(Rename, String), String> {
             ROLES.map(|(role, _)| role).join(", ")
         )
     })
+}
+
+fn letter_number(text: &str) -> Result<i64, &'static str> {
+    let number = text.trim_start_matches('#').parse();
+    number.or(Err("give the number that `inbox dead-letters list` shows; `--message-id` finds a message there"))
 }

@@ -75,7 +75,7 @@ fn act(form: &Params) -> Result<Act, Problem> {
             _ => {
                 return Err(Problem(
                     StatusCode::BAD_REQUEST,
-                    "there is no such act".to_owned(),
+                    "there is no such act, or it needs a `number`".to_owned(),
                 ));
             }
         },
