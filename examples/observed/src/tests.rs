@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{Running, eventually};
 use inbox_runtime::Tables;
-use inbox_runtime::dead_letters::DeadLetters;
+use inbox_runtime::dead_letters::{DeadLetters, Replay};
 use opentelemetry_sdk::trace::SpanData;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -191,7 +191,8 @@ async fn a_trace_goes_on_through_parking_replay_and_the_outbox() {
     send_order(&broker, 42);
     let dead_letters = DeadLetters::open(pool, &Tables::default()).await.unwrap();
     eventually("a dead letter", || async {
-        dead_letters.replay(1, "ada").await.is_ok()
+        // Its parked row may not be gone yet.
+        matches!(dead_letters.replay(1, "ada").await, Ok(Replay::Queued))
     })
     .await;
     eventually("four spans", || async { SPANS.lock().unwrap().len() >= 4 }).await;

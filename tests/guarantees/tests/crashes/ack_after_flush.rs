@@ -62,6 +62,7 @@ fn impatient_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
 /// Two workers that ack after a flush.
 async fn start(sandbox: &Sandbox<Postgres>, broker: &MemoryBroker, script: Script) -> Running {
     let inbox = Inbox::builder(impatient_pool(sandbox))
+        .report_interval(None) // A report would flush the log.
         .source("orders", broker.queue("orders"))
         .serve(charge::handler())
         .state(script)
@@ -209,6 +210,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
     let inbox = Inbox::builder(impatient_pool(&sandbox))
+        .report_interval(None)
         .source("orders", broker.queue("orders"))
         .serve(charge::handler())
         .state(script.clone())

@@ -72,5 +72,10 @@ async fn postgres_loses_nothing_that_was_acked_after_a_flush() {
     let admin = PgPool::connect_lazy(&server.url("POSTGRES_ADMIN_URL")).unwrap();
     Postgres::run(&admin, "ALTER SYSTEM SET wal_writer_delay = '10s'").await;
     Postgres::run(&admin, "SELECT pg_reload_conf()").await;
-    survives_a_crash(&server, &scene, scene.inbox(ORDERED).ack_after_flush()).await;
+    survives_a_crash(
+        &server,
+        &scene,
+        scene.inbox(ORDERED).report_interval(None).ack_after_flush(),
+    )
+    .await;
 }

@@ -69,6 +69,7 @@ impl Scene {
             // What asks for parked messages has a connection of its own, and is not counted here.
             .poll_interval(Duration::from_secs(60 * 60))
             .messages_per_transaction(messages_per_transaction)
+            .report_interval(None)
             .without_purge();
         let running = Running::start(inbox.build().await.unwrap());
         let version = "SELECT current_setting('server_version_num')::bigint / 10000";
