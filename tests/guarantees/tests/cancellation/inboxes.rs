@@ -186,6 +186,7 @@ async fn inbox<Db: TestDatabase>(
         .concurrency(concurrency)
         .prefetch(20)
         .pause_after(u32::MAX)
+        .report_interval(None) // Or a slow machine would have more packets.
         .retry(retry);
     register(builder).build().await.unwrap()
 }

@@ -252,6 +252,6 @@ async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_
                 "{outcome:?}"
             ),
         }
-        sandbox.assert_stored_once("m-1").await;
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
     }
 }

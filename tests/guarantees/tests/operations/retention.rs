@@ -736,6 +736,7 @@ async fn expired_rows_are_found_by_the_index_on_their_time() {
             .source("orders", broker.queue("orders"))
             .serve(postgres::charge::handler())
             .purge(EAGER())
+            .report_interval(None)
             .build()
             .await
             .unwrap();
@@ -803,6 +804,7 @@ async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
         .source("orders", broker.queue("orders"))
         .serve(mysql::charge::handler())
         .purge(EAGER().rows(1000))
+        .report_interval(None)
         .build()
         .await
         .unwrap();
