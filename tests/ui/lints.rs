@@ -56,7 +56,7 @@ static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
 });
 
 fn library(name: &str) -> &'static Path {
-    let files: Vec<&str> = ARTIFACTS
+    let mut files: Vec<&str> = ARTIFACTS
         .iter()
         .filter(|artifact| artifact["target"]["name"] == name)
         .filter_map(|artifact| artifact["filenames"].as_array())
@@ -64,6 +64,19 @@ fn library(name: &str) -> &'static Path {
         .filter_map(Value::as_str)
         .filter(|file| file.ends_with(".rmeta"))
         .collect();
+    // Macros have builds of their own. The metadata of the core has the hash of the one that it uses.
+    if files.len() > 1 && name != "inbox_core" {
+        let core = fs::read(library("inbox_core")).expect("the core's metadata");
+        let core = String::from_utf8_lossy(&core);
+        files.retain(|file| {
+            core.contains(
+                file.trim_end_matches(".rmeta")
+                    .rsplit('-')
+                    .next()
+                    .expect("a hash"),
+            )
+        });
+    }
     assert_eq!(files.len(), 1, "builds of `{name}`: {files:?}");
     Path::new(files[0])
 }
