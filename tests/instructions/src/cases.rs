@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{Batch, Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use serde::Deserialize;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
@@ -16,12 +16,12 @@ pub(crate) enum Case {
     Ignored,
     /// With a handler of one statement. SQLite's own work is in it.
     Handled,
-    /// The same, and up to four share a transaction. With more, one takes so long under callgrind on a slow machine that
-    /// the next ones get fewer, and the count would be the clock's.
-    Shared,
+    /// The same in batches of four. Not in shared transactions: those shrink when they are slow, so that the count would be
+    /// the clock's.
+    Batched,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 struct OrderPlaced {
     account: String,
     amount: i64,
@@ -42,14 +42,22 @@ async fn charge(
     Ok(())
 }
 
+#[inbox_handler(consumer = "billing", on = "OrderPlaced", batch(max = 4))]
+async fn charge_many(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    for order in &orders {
+        charge((**order).clone(), tx, order.id().clone()).await?;
+    }
+    Ok(())
+}
+
 impl Case {
-    pub(crate) const ALL: [Self; 3] = [Self::Ignored, Self::Handled, Self::Shared];
+    pub(crate) const ALL: [Self; 3] = [Self::Ignored, Self::Handled, Self::Batched];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Ignored => "ignored",
             Self::Handled => "handled",
-            Self::Shared => "shared",
+            Self::Batched => "batched",
         }
     }
 
@@ -83,12 +91,17 @@ impl Case {
         for n in 0..messages {
             broker.publish("orders", self.message(n));
         }
-        let inbox = Inbox::builder(pool.clone())
+        let builder = Inbox::builder(pool.clone());
+        let builder = match self {
+            Self::Batched => builder.register(charge_many::handler()),
+            _ => builder
+                .register(charge::handler())
+                .messages_per_transaction(1),
+        };
+        let inbox = builder
             .report_interval(None)
             .source("orders", broker.queue("orders"))
-            .register(charge::handler())
             .ignore(["OrderSeen"])
-            .messages_per_transaction(if self == Self::Shared { 4 } else { 1 })
             .prefetch(64)
             .poll_interval(std::time::Duration::from_secs(3600)) // Or a slow machine would count more polls.
             .without_purge()
