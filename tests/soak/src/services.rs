@@ -81,6 +81,8 @@ on_each_database! {
         fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
             let broker = RabbitMq::new(amqp);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
+            // What a killed consumer had in hand, RabbitMQ may give to the next one in another order.
+            let inbox = inbox.concurrency(1).prefetch(1);
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
                 Service::Billing => {
