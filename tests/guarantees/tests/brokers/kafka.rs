@@ -727,6 +727,8 @@ async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     topic.delete().await;
     eventually("it is missed", || async { record.opened().0 > 1 }).await;
     topic.make(&[]).await;
+    // A producer that has missed it too refuses messages until it looks again.
+    let topic = TestTopic::attach(&topic.brokers, topic.name.clone(), 1);
     publish(&topic, 15..25).await;
     eventually("all that is new is billed", || async {
         sandbox.ledger_total().await == 25
@@ -751,6 +753,7 @@ async fn a_topic_that_is_made_again_before_anybody_misses_it_is_read_from_its_be
     topic.until_committed().await;
     topic.delete().await;
     topic.make(&[]).await;
+    let topic = TestTopic::attach(&topic.brokers, topic.name.clone(), 1);
     publish(&topic, 20..30).await;
     topic.until_committed().await;
     running.stop().await;
