@@ -249,14 +249,18 @@ impl RabbitMqSource {
             .basic_qos(prefetch, BasicQosOptions { global: false })
             .await
             .map_err(|error| failed("no prefetch", &error))?;
-        let consumer = channel
-            .basic_consume(
-                name,
-                tag,
-                BasicConsumeOptions::default(),
-                FieldTable::default(),
-            )
+        // In a task, which outlives a dropped opening. If this call is dropped, the client keeps the consumer and its
+        // connection for good, and the server gives it messages that nobody reads.
+        let subscriber = channel.clone();
+        let consuming = tokio::spawn(async move {
+            let options = BasicConsumeOptions::default();
+            subscriber
+                .basic_consume(name, tag, options, FieldTable::default())
+                .await
+        });
+        let consumer = consuming
             .await
+            .map_err(|error| SourceError::caused("the subscription was cut off", error))?
             .map_err(|error| failed("no subscription", &error))?;
         Ok(assignment::new(
             self.queue.clone(),

@@ -1,6 +1,8 @@
 //! RabbitMQ queues that would lose messages: by their kind, or by a delivery limit.
 
+use std::future::poll_fn;
 use std::num::NonZeroUsize;
+use std::task::Poll;
 use std::time::Duration;
 
 use inbox_core::{Assignment, Delivery, Source as _};
@@ -136,6 +138,28 @@ async fn what_is_prefetched_outlives_a_process_that_always_dies_of_its_first_mes
         let arrived = next(&mut assignment).await.envelope.id.unwrap();
         ids.retain(|id| *id != arrived);
     }
+}
+
+/// A shutdown drops it. A consumer that stayed would keep its prefetch of messages from all others.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_opening_that_is_dropped_at_any_await_leaves_no_consumer() {
+    let queue = TestQueue::new(QueueKind::Classic).await;
+    let source = queue.source();
+    for mut awaits in 0.. {
+        let mut opening = source.open(NonZeroUsize::MIN);
+        let opened = poll_fn(|cx| match opening.as_mut().poll(cx) {
+            Poll::Pending if awaits > 0 => {
+                awaits -= 1;
+                Poll::Pending
+            }
+            polled => Poll::Ready(polled),
+        });
+        if let Poll::Ready(assignment) = opened.await {
+            assignment.unwrap();
+            break;
+        }
+    }
+    queue.until_consumed_by(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
