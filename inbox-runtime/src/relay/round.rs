@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, RoundBegin, Session};
+use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
 
 use super::fate::{fate, outage, report};
 use super::pace::linger;
@@ -45,15 +45,38 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         }
 
         let reading = async { session.outbox().take(self.has_due).await };
-        let (round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
+        let (mut round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
         let taken = messages.len();
-        let sending = self.relay.sender.send(messages).await;
+        let sending = self.send(&mut session, &mut round, messages).await?;
         let has_advanced = self.end(session, &round, &sending).await?;
 
         let has_more = round.is_full || sending.tried.len() + sending.postponed.len() < taken;
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
         Ok(self.pause_after(&round, &sending))
+    }
+
+    /// In a backlog that flows, the rows are marked meanwhile. Elsewhere that would gain little, or be taken back.
+    async fn send(
+        &mut self,
+        session: &mut Session<Db>,
+        round: &mut Round,
+        messages: Vec<Unsent>,
+    ) -> sqlx::Result<Sending> {
+        let marks_ahead = Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all;
+        let rows = Vec::from_iter(messages.iter().map(|message| message.row));
+        let taken = rows.len();
+        let marking = async {
+            if marks_ahead {
+                session.outbox().mark_ahead(round, rows).await?;
+            }
+            Ok(())
+        };
+        let marking = limited(STATEMENT_LIMIT, "marking what is sent", marking);
+        let (sending, marked) = tokio::join!(self.relay.sender.send(messages), marking);
+        let confirmed = sending.tried.iter().filter(|(_, answer)| answer.is_ok());
+        self.has_sent_all = confirmed.count() == taken;
+        marked.map(|()| sending)
     }
 
     fn pause_after(&mut self, round: &Round, Sending { tried, postponed }: &Sending) -> Duration {

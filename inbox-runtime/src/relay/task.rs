@@ -77,6 +77,8 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     redated: Option<u64>,
     pub(super) has_pending: bool,
     pub(super) has_due: bool,
+    /// Whether the broker has confirmed all that the last round took.
+    pub(super) has_sent_all: bool,
     /// Rounds that could not reach the broker, since a message was last sent.
     pub(super) outages: u32,
 }
@@ -101,6 +103,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             redated: None,
             has_pending: false,
             has_due: false,
+            has_sent_all: true,
             outages: 0,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::rows::OutboxRows;
 use super::take::Round;
 use crate::db::dialect::{Dialect, has_id};
-use crate::db::driver::Query;
+use crate::db::driver::{Query, changed};
 use crate::dead_letter::FailureText;
 
 /// What an attempt to send a message came to.
@@ -81,10 +81,26 @@ impl Fate {
     }
 }
 
+/// How many rows were to be marked as sent, and how many of them stood in no line and are.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marked {
+    wanted: usize,
+    done: usize,
+}
+
 impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Marks all rows of a round as sent while they are on their way, so that database and broker work at the same time.
+    ///
+    /// Nobody sees that before the commit, and [`record`](Self::record) takes it back unless all were confirmed.
+    pub async fn mark_ahead(&mut self, round: &mut Round, rows: Vec<i64>) -> sqlx::Result<()> {
+        changed::<Db>(self.conn, "SAVEPOINT unmarked".to_owned()).await?;
+        round.marked_ahead = Some(self.mark_outside_lines(rows).await?);
+        Ok(())
+    }
+
     /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
     pub async fn record(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<bool> {
-        let is_all = self.mark_sent_outside_lines(fates).await? == fates.len();
+        let is_all = self.mark_sent(round, fates).await?.done == fates.len();
         let fates = if is_all { &[] } else { fates };
         let mut keys = self.held_keys(fates).await?;
         keys.extend(round.lines.iter().cloned());
@@ -110,13 +126,25 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await
     }
 
-    /// Most rounds have no other rows, and so need not ask for lines. Returns how many they are.
-    async fn mark_sent_outside_lines(&mut self, fates: &[(i64, Fate)]) -> sqlx::Result<usize> {
+    /// Leaves those that stand in lines. Most rounds have no other rows, and so need not ask for lines.
+    async fn mark_sent(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<Marked> {
         let sent = fates.iter().filter(|(_, fate)| *fate == Fate::Sent);
-        let sent = unsent(sent.map(|(row, _)| *row).collect());
+        let sent = Vec::from_iter(sent.map(|(row, _)| *row));
+        if let Some(marked) = round.marked_ahead {
+            if marked.wanted == sent.len() {
+                return Ok(marked);
+            }
+            changed::<Db>(self.conn, "ROLLBACK TO SAVEPOINT unmarked".to_owned()).await?;
+        }
+        self.mark_outside_lines(sent).await
+    }
+
+    async fn mark_outside_lines(&mut self, rows: Vec<i64>) -> sqlx::Result<Marked> {
+        let wanted = rows.len();
         // No index serves `length`: see `unsent`.
-        let rows = format!("{sent} AND length(held_key) IS NULL");
-        self.update(&Fate::Sent.changes::<Db>().0, &rows).await
+        let rows = format!("{} AND length(held_key) IS NULL", unsent(rows));
+        let done = self.update(&Fate::Sent.changes::<Db>().0, &rows).await?;
+        Ok(Marked { wanted, done })
     }
 
     /// The lines that these rows stand in now. That may be news: an answer can be late, and another relay quicker.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
+use super::record::Marked;
 use super::rows::{OutboxRows, OutboxState, is_due};
 use crate::db::dialect::{Dialect, age, has_id};
 use crate::db::driver::{Query, Row};
@@ -78,6 +79,7 @@ pub struct Round {
     pub(super) behind: Vec<i64>,
     /// The keys whose lines it has read, or adds to.
     pub(super) lines: BTreeSet<String>,
+    pub(super) marked_ahead: Option<Marked>,
 }
 
 impl Round {

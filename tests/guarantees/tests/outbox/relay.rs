@@ -210,6 +210,21 @@ mod overlapping {
 
         /// K25: its row comes before those that are sent or have failed already.
         #[tokio::test(flavor = "multi_thread")]
+        async fn a_full_round_is_marked_while_it_is_sent_which_counts_only_if_all_is_confirmed() {
+            let scene = Scene::<Db>::new().await;
+            let names = names(2100, 1);
+            scene.publish(&names).await;
+            // In the second round.
+            scene.post.fail_these(&["k2000-1"], Fault::Refused);
+            let running = start(scene.relay()).await;
+            scene.until_rows(2099, "status = 'sent'").await;
+            scene.post.recover();
+            scene.post.expect(&names).await;
+            running.stop().await;
+            assert_eq!(scene.post.arrived().len(), names.len());
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
         async fn a_transaction_that_commits_late_is_not_passed_over() {
             let scene = Scene::<Db>::new().await;
             let running = start(scene.relay()).await;
