@@ -66,7 +66,7 @@ pub(crate) fn remedy(unknown: &str) -> String {
         return r#"write `id = ".."` for what identifies a message, or `order_by = ".."` for what orders messages"#.to_owned();
     }
     if SUBSCRIPTION.contains(&word) {
-        return r#"the subscription belongs to the runtime builder; here use `consumer = "..."`"#
+        return r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#
             .to_owned();
     }
     if let Some((_, method)) = OF_THE_BUILDER.iter().find(|(name, _)| *name == word) {

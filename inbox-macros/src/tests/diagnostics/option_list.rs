@@ -130,8 +130,7 @@ fn options_are_written_with_an_equals_sign() {
 
 #[test]
 fn unknown_options_are_explained() {
-    let of_builder =
-        r#"the subscription belongs to the runtime builder; here use `consumer = "..."`"#;
+    let of_builder = r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#;
     let consumer = r#"here use `consumer = "billing"`"#;
     assert_options(&[
         (
@@ -312,7 +311,7 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
             r#"consumer = "x", routing_key = "a""#,
             &[(
                 "unknown option `routing_key`",
-                r#"the subscription belongs to the runtime builder; here use `consumer = "..."`"#,
+                r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#,
                 "routing_key",
             )],
         ),
