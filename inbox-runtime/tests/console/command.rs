@@ -1,14 +1,18 @@
 //! The program `inbox`, run as a script runs it.
 
 use std::process::Stdio;
+use std::time::Duration;
 
-use inbox_guarantees::{DROP_INBOX_TABLES, Sandbox, TestDatabase, eventually, on_each_database};
+use inbox_guarantees::{
+    DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database,
+};
+use inbox_runtime::Inbox;
 use serde_json::{Value, json};
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::scene::Scene;
+use crate::scene::{Scene, Served as _};
 
 fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     let scheme = if sandbox.url.starts_with('/') {
@@ -136,6 +140,16 @@ on_each_database! {
         assert!(inbox(url, "purge --yes", 0).await.contains("claims: 100 days"), "by what a later version has stored");
         Db::run(pool, "DELETE FROM inbox_reports").await;
         assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has stored its retention"));
+
+        // Who neither purges nor names a retention wants nothing purged, also not by the default.
+        let [charge, _] = Db::handlers();
+        let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
+        let keeper = keeper.state(scene.world).without_purge().report_interval(Duration::from_millis(200));
+        let running = Running::start(keeper.build().await.unwrap());
+        eventually("its retention is stored", || async { command(url, "purge --yes").output().await.unwrap().status.success() }).await;
+        running.stop().await;
+        let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
+        assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
