@@ -81,7 +81,7 @@ on_each_database! {
         fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
             let broker = RabbitMq::new(amqp);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
-            // What a killed consumer had in hand, RabbitMQ may give to the next one in another order.
+            // When a consumer shuts down, RabbitMQ takes back what was on its way before what had arrived.
             let inbox = inbox.concurrency(1).prefetch(1);
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
