@@ -42,6 +42,15 @@ impl<Db: InboxDatabase> Route<Db> {
         }
     }
 
+    /// The handlers that take the type of a message.
+    pub(crate) fn takers<'r>(
+        &'r self,
+        envelope: &'r Envelope,
+    ) -> impl Iterator<Item = &'r Arc<Registered<Db>>> {
+        let (handlers, type_name) = (self.handlers.iter(), envelope.type_name());
+        handlers.filter(move |handler| takes_type(&handler.spec, type_name.as_deref()))
+    }
+
     /// The handlers that have a typo in `on`, as it seems, while another consumer takes the message.
     pub(crate) fn near_misses(&self, envelope: &Envelope) -> Vec<Arc<Registered<Db>>> {
         if self.handlers.len() < 2 || self.capabilities.peer == Peer::Client {

@@ -3,6 +3,7 @@
 mod broker;
 mod database;
 mod demands;
+mod first_messages;
 mod prefetch;
 mod routing;
 

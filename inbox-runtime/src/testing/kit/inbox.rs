@@ -92,6 +92,16 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         self.process.outcome(route, message).await
     }
 
+    /// The consumers that take a message, sorted by name. One that is missing here has a wrong `on` or `from`.
+    #[must_use]
+    pub fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
+        let route = self.process.route(self.source.as_deref(), message);
+        let mut consumers =
+            Vec::from_iter(route.takers(message).map(|handler| handler.spec.consumer));
+        consumers.sort_unstable();
+        consumers
+    }
+
     /// Lets `time` pass at once for all that waits. Retries happen as they would, each when its delay is over.
     ///
     /// It does that by making the inbox's rows older, so `now()` in your own SQL stays the real time. Nothing is purged,

@@ -21,7 +21,7 @@ use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
 use crate::inbox::Inbox;
-use crate::model::{Context, Registered, Route, list, takes_type};
+use crate::model::{Context, Route, list};
 use crate::testing::patience::Patience;
 
 /// For how long handlers may be at work without a break.
@@ -121,7 +121,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
         let fits = |route: &&Route<Db>| match source {
             Some(source) => route.source == source,
-            None => takers(route, message).next().is_some(),
+            None => route.takers(message).next().is_some(),
         };
         match (
             &*Vec::from_iter(all.iter().copied().filter(fits)),
@@ -188,7 +188,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let refused = |failure: sqlx::Result<Option<String>>| {
             or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
         };
-        for handler in takers(route, message).chain(&route.near_misses(message)) {
+        for handler in route.takers(message).chain(&route.near_misses(message)) {
             let Ok(id) = route.id_of(message, handler.spec.id) else {
                 outcomes.push(refused(
                     rows.last_dead_letter(DeadLetterReason::InvalidId).await,
@@ -231,14 +231,6 @@ impl<Db: InboxDatabase> Process<Db> {
     fn rows<'c>(&'c self, conn: &'c mut PoolConnection<Db>) -> TestRows<'c, Db> {
         TestRows::new(&mut **conn, self.cx.layout.statements())
     }
-}
-
-fn takers<'r, Db: InboxDatabase>(
-    route: &'r Route<Db>,
-    message: &'r Envelope,
-) -> impl Iterator<Item = &'r Arc<Registered<Db>>> {
-    let (handlers, type_name) = (route.handlers.iter(), message.type_name());
-    handlers.filter(move |handler| takes_type(&handler.spec, type_name.as_deref()))
 }
 
 pub(super) fn or_panic<T>(result: Result<T, impl std::error::Error + 'static>) -> T {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
+use inbox_guarantees::{EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::{Outcome, TestInbox};
@@ -253,5 +253,38 @@ async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_
             ),
         }
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
+    }
+}
+
+#[inbox_handler(consumer = "mail", on = "Purchase")]
+async fn misnamed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_consumer_that_takes_nothing_is_named_once_unless_the_type_is_ignored() {
+    for ignored in [None, Some("OrderPlaced")] {
+        let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
+        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
+            inbox
+                .register(postgres::inline::handler())
+                .register(misnamed::handler())
+                .ignore(ignored)
+        })
+        .await;
+        assert_eq!(inbox.consumers_of(&order("m-1")), ["billing"]);
+        inbox
+            .deliver_all((0..20).map(|n| order(&format!("m-{n}"))))
+            .await;
+        let (log, warning) = (
+            log.text(),
+            "`mail` passes over messages of type `OrderPlaced`, while",
+        );
+        assert_eq!(
+            log.matches(warning).count(),
+            usize::from(ignored.is_none()),
+            "{log}"
+        );
+        assert!(!log.contains("`billing` passes over"), "{log}");
     }
 }
