@@ -76,7 +76,7 @@ pub use message::{
 pub use outgoing::CAUSATION_ID;
 #[doc(hidden)]
 pub use publish::application_writes;
-pub use publish::{Publish, Publishing};
+pub use publish::{LONGEST_DESTINATION, Publish, Publishing};
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};
 pub use tx::{Savepoint, Tx};

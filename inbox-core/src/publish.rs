@@ -21,7 +21,8 @@ use crate::outgoing::Target;
 use crate::tables::Tables;
 use crate::tx::Tx;
 
-const LONGEST_DESTINATION: usize = 1000;
+/// The most bytes of a destination in the outbox.
+pub const LONGEST_DESTINATION: usize = 1000;
 const LONGEST_DELAY: Duration = Duration::from_hours(36_525 * 24);
 
 impl<Db: InboxDatabase> Tx<Db> {

@@ -1,4 +1,4 @@
-//! What the relay has not sent: to look at, to retry and to discard.
+//! What the relay has not sent: to look at, to retry, to redirect and to discard.
 //!
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
@@ -17,21 +17,22 @@
 //!
 //! The [guide](crate::guide::outbox) says how messages get here.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 #[doc(inline)]
 pub use inbox_core::{CAUSATION_ID, OutboxEntry, OutboxSize, OutboxState, Publishing};
-use inbox_core::{Envelope, InboxDatabase, OutboxRows, Tables};
+use inbox_core::{Envelope, InboxDatabase, LONGEST_DESTINATION, OutboxRows, Tables};
 use sqlx::Pool;
 
-use super::access::{Access, check_name, commit, limited};
+use super::access::{Access, check_name, check_text, commit, limited};
 use super::error::{OperatorError, Subject};
 use crate::connection::STATEMENT_LIMIT;
 pub use crate::model::RelayPolicy;
 
-/// How many dead letters one transaction retries.
+/// How many messages one transaction changes.
 const AT_ONCE: u32 = 1000;
 
 /// The outbox of a database. Clones share the pool.
@@ -117,17 +118,45 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// A database error. Those before it are retried.
     pub async fn retry_all(&self, by: &str) -> Result<usize, OperatorError> {
         check_name(by)?;
-        let (mut after, mut retried) = (0, 0);
-        loop {
-            let page = self.list(OutboxState::Dead, after, AT_ONCE).await?;
-            let Some(last) = page.last() else {
-                return Ok(retried);
-            };
-            after = last.id;
-            retried += self
-                .retry_these(page.iter().map(|entry| entry.id).collect(), by)
-                .await?;
+        let mut retried = 0;
+        for ids in self
+            .ids(OutboxState::Dead, |_| true)
+            .await?
+            .chunks(AT_ONCE as usize)
+        {
+            retried += self.retry_these(ids.to_vec(), by).await?;
         }
+        Ok(retried)
+    }
+
+    /// Sends all unsent messages for the destination `from` to `to` instead, and returns how many they are.
+    ///
+    /// They keep their ids and their order, and dead letters among them are tried again. Correct the code that writes `from`
+    /// first. `by` says who did it, for the log (1 to 255 bytes).
+    ///
+    /// # Errors
+    ///
+    /// [`OperatorError::InvalidText`]; [`OperatorError::Busy`] if relays keep the outbox for too long; a database error. What
+    /// was redirected stays so, and another call does the rest.
+    pub async fn redirect(&self, from: &str, to: &str, by: &str) -> Result<u64, OperatorError> {
+        check_name(by)?;
+        check_text("where they go", to, LONGEST_DESTINATION)?;
+        let mut redirected = 0;
+        for ids in self.unsent_for(from).await?.chunks(AT_ONCE as usize) {
+            let redirecting = self.change(|rows| {
+                let (ids, to) = (ids.to_vec(), to.to_owned());
+                Box::pin(async move { rows.redirect(&ids, &to).await })
+            });
+            redirected += redirecting.await?;
+        }
+        tracing::info!(
+            from,
+            to,
+            redirected,
+            by,
+            "messages of the outbox were redirected"
+        );
+        Ok(redirected)
     }
 
     /// Deletes a message that is not sent, so that those behind it go on. One that got no confirm may have arrived all
@@ -144,6 +173,40 @@ impl<Db: InboxDatabase> Outbox<Db> {
         }
         tracing::info!(outbox_id = id, by, "a message of the outbox was discarded");
         Ok(())
+    }
+
+    /// Oldest first.
+    pub(super) async fn unsent_for(&self, destination: &str) -> Result<Vec<i64>, OperatorError> {
+        use OutboxState::{Dead, Delayed, Pending, Waiting};
+        let mut ids = BTreeSet::new();
+        // In the order in which a relay moves them, so that none slips through.
+        for state in [Delayed, Pending, Waiting, Dead] {
+            ids.extend(
+                self.ids(state, |entry| entry.destination == destination)
+                    .await?,
+            );
+        }
+        Ok(Vec::from_iter(ids))
+    }
+
+    async fn ids(
+        &self,
+        state: OutboxState,
+        is_wanted: impl Fn(&OutboxEntry) -> bool,
+    ) -> Result<Vec<i64>, OperatorError> {
+        let (mut after, mut ids) = (0, Vec::new());
+        loop {
+            let page = self.list(state, after, AT_ONCE).await?;
+            let Some(last) = page.last() else {
+                return Ok(ids);
+            };
+            after = last.id;
+            ids.extend(
+                page.iter()
+                    .filter(|entry| is_wanted(entry))
+                    .map(|entry| entry.id),
+            );
+        }
     }
 
     async fn retry_these(&self, ids: Vec<i64>, by: &str) -> Result<usize, OperatorError> {

@@ -79,6 +79,9 @@ on_each_database! {
         assert_eq!(waiting["waiting"][0]["failure"], "the bank is away");
         assert_eq!(asked(url, "outbox list", 0).await["outbox"][0]["state"], "dead");
 
+        assert_eq!(asked(url, "outbox redirect receipts letters --yes", 0).await["changed"], 1);
+        scene.until(1, "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'").await;
+
         scene.world.mend();
         let question = inbox(url, "dead-letters discard --all --consumer billing", 1).await;
         assert!(question.contains("2 dead letters") && question.contains("--yes"), "{question}");

@@ -1,7 +1,8 @@
-//! What an operator does to the outbox: list, retry, discard.
+//! What an operator does to the outbox: list, retry, redirect, discard.
 
 use std::time::SystemTime;
 
+use super::record::unsent;
 use super::rows::{OutboxRows, OutboxState};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
@@ -83,16 +84,29 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         self.update(&changes, &dead).await
     }
 
+    /// Gives those of these rows that are not sent another destination, retries the dead ones, and returns how many all are.
+    pub async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
+        // Or a round could blame them for what their old destination has answered.
+        self.lock().await?;
+        self.retry(ids).await?;
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET destination = $1, unroutable_since = NULL WHERE {}",
+            self.table,
+            unsent(ids.to_vec())
+        ));
+        update.text(destination).uncached().execute(self.conn).await
+    }
+
     /// Deletes a message that is not sent, lets its key go on, and returns whether there was one.
     pub async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
-        let unsent = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
-        let select = Query::<Db>::new(format!("SELECT held_key FROM {unsent}")).uncached();
+        let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
+        let select = Query::<Db>::new(format!("SELECT held_key FROM {from}")).uncached();
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(false);
         };
         let key = row.optional_text(0)?;
-        let deleted = changed::<Db>(self.conn, format!("DELETE FROM {unsent}")).await?;
+        let deleted = changed::<Db>(self.conn, format!("DELETE FROM {from}")).await?;
         self.advance(key.as_deref().as_slice()).await?;
         Ok(deleted == 1)
     }

@@ -162,6 +162,6 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 }
 
 /// These rows, unless another relay has sent them meanwhile. No index serves that, so none leads to rows of writers.
-fn unsent(rows: Vec<i64>) -> String {
+pub(super) fn unsent(rows: Vec<i64>) -> String {
     format!("{} AND COALESCE(status, '') <> 'sent'", has_id(rows))
 }

@@ -220,6 +220,8 @@ pub(super) enum Outbox {
     },
     /// Let a relay try again what it has set aside
     Retry(OneOrAll),
+    /// Send all that waits for a wrong destination to another, with its ids and in its order
+    Redirect { from: String, to: String },
     /// Delete one, so that it is never sent and those behind it go on
     Discard { number: i64 },
 }

@@ -256,6 +256,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             Verb::Outbox(Outbox::Retry(which)) => {
                 which.number.map_or(Act::RetryAllOutbox, Act::RetryOutbox)
             }
+            Verb::Outbox(Outbox::Redirect { from, to }) => Act::RedirectOutbox { from, to },
             Verb::Outbox(Outbox::Discard { number }) => Act::DiscardOutbox(number),
             Verb::Purge => Act::Purge,
             // They need no tables, and are done by now.

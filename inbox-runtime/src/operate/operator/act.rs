@@ -35,6 +35,10 @@ pub(crate) enum Act {
     },
     RetryOutbox(i64),
     RetryAllOutbox,
+    RedirectOutbox {
+        from: String,
+        to: String,
+    },
     DiscardOutbox(i64),
     Purge,
 }
@@ -117,6 +121,14 @@ impl<Db: InboxDatabase> Operator<Db> {
                         "try {}{more} of the outbox again",
                         counted(count, "dead letter")
                     ),
+                )
+            }
+            Act::RedirectOutbox { from, to } => {
+                let count = self.outbox.unsent_for(from).await?.len() as u64;
+                let messages = counted(count, "unsent message");
+                (
+                    count,
+                    format!("send {messages} for `{from}` to `{to}` instead"),
                 )
             }
             Act::DiscardOutbox(id) => (
@@ -224,6 +236,13 @@ impl<Db: InboxDatabase> Operator<Db> {
             Act::RetryAllOutbox => {
                 let count = self.outbox.retry_all(by).await? as u64;
                 Done::new(count, format!("a relay tries {count} with its next poll"))
+            }
+            Act::RedirectOutbox { from, to } => {
+                let count = self.outbox.redirect(from, to, by).await?;
+                Done::new(
+                    count,
+                    format!("a relay sends {count} there with their next attempt"),
+                )
             }
             Act::DiscardOutbox(id) => {
                 self.outbox.discard(*id, by).await?;

@@ -44,6 +44,28 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn what_waits_for_a_wrong_destination_is_redirected_in_its_order_and_nothing_else_is() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["a-2"], Fault::Invalid);
+        scene.publish(&["a-1", "a-2", "a-3", "a-4"]).await;
+        let running = start(scene.relay()).await;
+        scene.until_rows(1, "status = 'dead'").await;
+        running.stop().await;
+        scene.publish(&["a-5"]).await;
+        scene.run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4").await;
+
+        scene.post.recover();
+        let outbox = scene.outbox().await;
+        assert!(matches!(outbox.redirect("events", " ", "ada").await, Err(OperatorError::InvalidText { .. })));
+        assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 3);
+        let running = start(scene.relay()).await;
+        scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "a-5"]).await;
+        running.stop().await;
+        let destinations = Vec::from_iter(scene.post.arrived().into_iter().map(|(destination, _)| destination));
+        assert_eq!(destinations, ["events", "right", "right", "Events", "right"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn an_unroutable_message_is_set_aside_after_its_time_which_an_outage_begins_anew() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1"], Fault::Unroutable);
