@@ -236,6 +236,12 @@ impl RabbitMqSource {
             .map_err(|error| failed("no channel", &error))?;
         if let Some(declaration) = &self.declaration {
             declaration.declare(&channel, &self.queue, &name).await?;
+            if !queue.exists {
+                tracing::info!(
+                    queue = self.queue,
+                    "there was no such queue; it is made now, and empty"
+                );
+            }
         } else if !queue.exists {
             return Err(SourceError::new(format!(
                 "there is no queue `{}`: create it, correct the name or the virtual host, or let the source make it with \
