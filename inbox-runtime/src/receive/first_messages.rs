@@ -22,7 +22,7 @@ impl FirstMessages {
         }
         self.count += 1;
         // The others become dead letters, which say more.
-        if route.takers(envelope).next().is_some() && route.near_misses(envelope).is_empty() {
+        if route.takers(envelope).next().is_some() {
             self.types.insert(envelope.type_name().map(String::from));
         }
         if self.count == LOOKED_AT {
@@ -37,10 +37,8 @@ impl FirstMessages {
         let specs = route.handlers.iter().map(|handler| &handler.spec);
         let specs = specs.filter(|spec| spec.consumer == consumer);
         let types = self.types.iter().map(Option::as_deref);
-        let passed_over = Vec::from_iter(types.clone().filter(|name| {
-            !specs.clone().any(|spec| takes_type(spec, *name))
-                && !name.is_some_and(|name| route.ignored.contains(name))
-        }));
+        let is_taken = |name: &Option<&str>| specs.clone().any(|spec| takes_type(spec, *name));
+        let passed_over = Vec::from_iter(types.clone().filter(|name| !is_taken(name)));
         let idle = specs.filter(|spec| !types.clone().any(|name| takes_type(spec, name)));
         let idle = Vec::from_iter(
             idle.map(|spec| format!("{} takes {}", place(spec), list(spec.on.iter().copied()))),
@@ -49,8 +47,7 @@ impl FirstMessages {
             tracing::warn!(
                 source = %route.source,
                 "the consumer `{consumer}` passes over messages of type {}, while {} and got none of the first \
-                 {LOOKED_AT}; if that `on` is wrong, correct it and have them sent again, else add the type to the builder's \
-                 `.ignore([..])`",
+                 {LOOKED_AT}; if its messages are only rare all is well, else correct its `on`: what was acked must be sent again",
                 list(passed_over.iter().map(|name| name.unwrap_or("(none)"))),
                 idle.join(", "),
             );

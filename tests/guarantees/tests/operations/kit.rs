@@ -262,29 +262,23 @@ async fn misnamed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<
 }
 
 #[tokio::test]
-async fn a_consumer_that_takes_nothing_is_named_once_unless_the_type_is_ignored() {
-    for ignored in [None, Some("OrderPlaced")] {
-        let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
-        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
-            inbox
-                .register(postgres::inline::handler())
-                .register(misnamed::handler())
-                .ignore(ignored)
-        })
-        .await;
-        assert_eq!(inbox.consumers_of(&order("m-1")), ["billing"]);
+async fn a_consumer_that_takes_nothing_is_named_once() {
+    let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox
-            .deliver_all((0..20).map(|n| order(&format!("m-{n}"))))
-            .await;
-        let (log, warning) = (
-            log.text(),
-            "`mail` passes over messages of type `OrderPlaced`, while",
-        );
-        assert_eq!(
-            log.matches(warning).count(),
-            usize::from(ignored.is_none()),
-            "{log}"
-        );
-        assert!(!log.contains("`billing` passes over"), "{log}");
-    }
+            .register(postgres::inline::handler())
+            .register(misnamed::handler())
+    })
+    .await;
+    assert_eq!(inbox.consumers_of(&order("m-1")), ["billing"]);
+    inbox
+        .deliver_all((0..20).map(|n| order(&format!("m-{n}"))))
+        .await;
+    let log = log.text();
+    assert_eq!(log.matches("passes over").count(), 1, "{log}");
+    assert!(
+        log.contains("`mail` passes over messages of type `OrderPlaced`")
+            && log.contains("takes `Purchase`"),
+        "{log}"
+    );
 }
