@@ -131,8 +131,9 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Sends all unsent messages for the destination `from` to `to` instead, and returns how many they are.
     ///
-    /// They keep their ids and their order, and dead letters among them are tried again. Correct the code that writes `from`
-    /// first. `by` says who did it, for the log (1 to 255 bytes).
+    /// They keep their ids, and their places in the order of their keys; dead letters among them are tried again. One that is
+    /// on its way may still go to `from`. Correct the code that writes `from` first. `by` says who did it, for the log (1 to
+    /// 255 bytes).
     ///
     /// # Errors
     ///
@@ -140,7 +141,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// was redirected stays so, and another call does the rest.
     pub async fn redirect(&self, from: &str, to: &str, by: &str) -> Result<u64, OperatorError> {
         check_name(by)?;
-        check_text("where they go", to, LONGEST_DESTINATION)?;
+        check_text("the destination", to, LONGEST_DESTINATION)?;
         let mut redirected = 0;
         for ids in self.unsent_for(from).await?.chunks(AT_ONCE as usize) {
             let redirecting = self.change(|rows| {

@@ -237,13 +237,16 @@ impl<Db: InboxDatabase> Operator<Db> {
                 let count = self.outbox.retry_all(by).await? as u64;
                 Done::new(count, format!("a relay tries {count} with its next poll"))
             }
-            Act::RedirectOutbox { from, to } => {
-                let count = self.outbox.redirect(from, to, by).await?;
-                Done::new(
+            Act::RedirectOutbox { from, to } => match self.outbox.redirect(from, to, by).await? {
+                0 => Done::new(
+                    0,
+                    format!("nothing waits for `{from}`; `outbox list` shows the destinations"),
+                ),
+                count => Done::new(
                     count,
                     format!("a relay sends {count} there with their next attempt"),
-                )
-            }
+                ),
+            },
             Act::DiscardOutbox(id) => {
                 self.outbox.discard(*id, by).await?;
                 Done::new(1, "it is deleted")
