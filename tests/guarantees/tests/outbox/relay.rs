@@ -208,7 +208,6 @@ mod overlapping {
             assert_eq!(scene.post.arrived().len(), 2);
         }
 
-        /// K25: its row comes before those that are sent or have failed already.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_full_round_is_marked_while_it_is_sent_which_counts_only_if_all_is_confirmed() {
             let scene = Scene::<Db>::new().await;
@@ -224,6 +223,7 @@ mod overlapping {
             assert_eq!(scene.post.arrived().len(), names.len());
         }
 
+        /// K25: its row comes before those that are sent or have failed already.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_transaction_that_commits_late_is_not_passed_over() {
             let scene = Scene::<Db>::new().await;
