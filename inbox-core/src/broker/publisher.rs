@@ -53,7 +53,7 @@ pub trait Publisher: Send + Sync {
 pub enum PublishError {
     /// The broker took it and knows no place to put it.
     #[error(
-        "the broker cannot route the message to `{destination}`; create that queue or topic, or start the consumer that declares it"
+        "the broker cannot route the message to `{destination}`; create that queue or topic, start the consumer that declares it, or correct the name"
     )]
     Unroutable {
         /// Where it should have gone.

@@ -32,7 +32,7 @@ impl Report for ProcessReport {
     const KIND: &'static str = "process";
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Figures {
     pub(crate) processed: u64,

@@ -237,9 +237,9 @@ impl RabbitMqSource {
         if let Some(declaration) = &self.declaration {
             declaration.declare(&channel, &self.queue, &name).await?;
             if !queue.exists {
-                tracing::info!(
+                tracing::warn!(
                     queue = self.queue,
-                    "there was no such queue; it is made now, and empty"
+                    "there was no such queue, and it is made now; unless this is the first start, check its name"
                 );
             }
         } else if !queue.exists {

@@ -277,6 +277,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         troubles
             .iter()
             .for_each(|trouble| screen.say(&format!(" - {}", readable::line(trouble))));
+        if let Some(quiet) = overview.quiet() {
+            screen.say(&readable::line(&quiet));
+        }
         screen.say("");
         screen.record("unfinished", &sheets::unfinished(unfinished));
         screen.list("consumers", &sheets::consumers(&overview));

@@ -80,6 +80,9 @@ async fn overview<Db: InboxDatabase>(operator: &Operator<Db>) -> View {
                 ul { @for trouble in &troubles { li { (line(trouble)) } } }
             }
         }
+        @if let Some(quiet) = overview.quiet() {
+            p.banner { (line(&quiet)) }
+        }
         div.tiles {
             @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {
                 a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.shown()) } " " (column) }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use inbox_core::{Filed, InboxDatabase, SurveyRows};
 
 use super::handle::Operator;
+use crate::model::list;
 use crate::operate::error::OperatorError;
 use crate::operate::reports::{ActReport, Figures, ProcessReport, Survey};
 
@@ -40,6 +41,8 @@ pub(crate) struct Consumer {
     pub(crate) running: u64,
     pub(crate) per_second: f64,
     pub(crate) minutes: [Figures; MINUTES],
+    /// Whether it has had no message in the processes that run now. What came before a deploy proves nothing.
+    is_quiet: bool,
 }
 
 impl Consumer {
@@ -92,7 +95,7 @@ impl Overview {
     /// `reports` has the latest first.
     fn add(&mut self, reports: Vec<Filed<ProcessReport>>, now: SystemTime) {
         let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut running) = (BTreeSet::new(), BTreeSet::new());
         for filed in reports {
             let (report, age) = (
                 &filed.report,
@@ -111,12 +114,18 @@ impl Overview {
                     }
                     Some(_) => Presence::Running,
                 });
+            if presence == Some(Presence::Running) {
+                running.insert(report.process.clone());
+            }
             for (name, figures) in &report.consumers {
                 let consumer = self.consumers.entry(name.clone()).or_insert(Consumer {
                     running: 0,
                     per_second: 0.0,
                     minutes: [Figures::default(); MINUTES],
+                    is_quiet: true,
                 });
+                consumer.is_quiet &=
+                    *figures == Figures::default() || !running.contains(&report.process);
                 consumer.minutes[minute].add(*figures);
                 if presence == Some(Presence::Running) {
                     consumer.running += 1;
@@ -134,6 +143,20 @@ impl Overview {
         });
         self.consumers
             .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
+    }
+
+    /// Names the consumers that get nothing. That is no trouble, but it is all that shows of a wrong type or queue.
+    pub(crate) fn quiet(&self) -> Option<String> {
+        let is_quiet = |(name, consumer): &(&String, &Consumer)| {
+            !name.is_empty() && consumer.running > 0 && consumer.is_quiet
+        };
+        let quiet = Vec::from_iter(self.consumers.iter().filter(is_quiet));
+        (!quiet.is_empty()).then(|| {
+            format!(
+                "No message since the start, or for an hour: {}. If there should be some, check `on` and the name of the queue.",
+                list(quiet.iter().map(|(name, _)| name.as_str()))
+            )
+        })
     }
 
     /// Why somebody must look, one sentence each.
@@ -183,7 +206,7 @@ impl Overview {
             ),
             (
                 unfinished.outbox.lag > OUTBOX_LAG,
-                "the outbox is behind: is there a relay, and is its broker up?",
+                "the outbox is behind: is there a relay, is its broker up, and are the destinations right?",
             ),
             (
                 is_unpurged,
