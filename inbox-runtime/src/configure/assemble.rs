@@ -204,6 +204,7 @@ fn register<Db: InboxDatabase>(
             .max_attempts
             .map_or(Attempts::ForADay, Attempts::AtMost),
         recovery: Recovery::new(),
+        first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE
         } else {

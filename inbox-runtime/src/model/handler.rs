@@ -1,6 +1,6 @@
 //! A registered handler, with what was prepared for it at the start.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, InboxDatabase};
 
@@ -25,6 +25,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) recovery: Recovery,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
+    /// For the warning that its `order_by` has found nothing.
+    pub(crate) first_without_key: Once,
 }
 
 /// Whether a handler takes messages of this source.

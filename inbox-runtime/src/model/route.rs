@@ -9,6 +9,7 @@ use inbox_core::{
 };
 
 use super::handler::{Registered, takes_type};
+use super::place;
 use super::typos::Typos;
 use crate::observe::Counters;
 
@@ -73,7 +74,18 @@ impl<Db: InboxDatabase> Route<Db> {
         handler: &Registered<Db>,
     ) -> Option<Cow<'e, str>> {
         let by_source = self.capabilities.orders_by_key.then_some(OrderBy::Key);
-        envelope.ordering_key(handler.spec.order_by.or(by_source)?)
+        let key = envelope.ordering_key(handler.spec.order_by.or(by_source)?);
+        // A stored one becomes a dead letter.
+        if let (None, Some(by), false) = (&key, handler.spec.order_by, handler.spec.is_stored()) {
+            handler.first_without_key.call_once(|| {
+                tracing::warn!(
+                    "`order_by = \"{by}\"` of {} finds no text or integer in a message, so such messages run in any order; \
+                     correct the option or the producer (this is said once)",
+                    place(&handler.spec)
+                );
+            });
+        }
+        key
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {

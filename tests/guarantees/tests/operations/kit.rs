@@ -282,3 +282,23 @@ async fn a_consumer_that_takes_nothing_is_named_once() {
         "{log}"
     );
 }
+
+#[inbox_handler(consumer = "ledger", order_by = "payload:/acount")]
+async fn misordered(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_ordering_key_that_is_not_found_is_named_once() {
+    let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
+    let inbox =
+        TestInbox::start(&sandbox.pool, |inbox| inbox.register(misordered::handler())).await;
+    let outcomes = inbox.deliver_all(["m-1", "m-2"].map(order)).await;
+    assert_eq!(outcomes, [Outcome::Processed, Outcome::Processed]);
+    assert_eq!(
+        log.text()
+            .matches(r#"`order_by = "payload:/acount"`"#)
+            .count(),
+        1
+    );
+}
