@@ -84,14 +84,17 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         self.update(&changes, &dead).await
     }
 
-    /// Gives those of these rows that are not sent another destination, retries the dead ones, and returns how many all are.
+    /// Gives those of these rows that are not sent another destination, and returns how many they are. Those that have failed
+    /// are due at once.
     pub async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
         // Or a round could blame them for what their old destination has answered.
         self.lock().await?;
         self.retry(ids).await?;
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET destination = $1, unroutable_since = NULL WHERE {}",
+            "UPDATE {} SET destination = $1, failure = NULL, unroutable_since = NULL, next_attempt_at = \
+             CASE WHEN status = 'waiting' AND next_attempt_at IS NOT NULL THEN {} ELSE next_attempt_at END WHERE {}",
             self.table,
+            Db::CURRENT_TIME,
             unsent(ids.to_vec())
         ));
         update.text(destination).uncached().execute(self.conn).await

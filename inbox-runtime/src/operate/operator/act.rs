@@ -244,7 +244,7 @@ impl<Db: InboxDatabase> Operator<Db> {
                 ),
                 count => Done::new(
                     count,
-                    format!("a relay sends {count} there with their next attempt"),
+                    format!("a relay sends {count} there with its next poll"),
                 ),
             },
             Act::DiscardOutbox(id) => {

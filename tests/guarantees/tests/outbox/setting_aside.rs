@@ -51,17 +51,20 @@ on_each_database! {
         let running = start(scene.relay()).await;
         scene.until_rows(1, "status = 'dead'").await;
         running.stop().await;
-        scene.publish(&["a-5"]).await;
+        scene.publish(&["a-5", "x"]).await;
+        let next_week = Db::in_seconds(7 * 86_400);
+        scene.run(&format!("UPDATE inbox_outbox SET status = 'waiting', next_attempt_at = {next_week} WHERE ordering_key IS NULL")).await;
         scene.run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4").await;
 
         scene.post.recover();
         let outbox = scene.outbox().await;
         assert!(matches!(outbox.redirect("events", " ", "ada").await, Err(OperatorError::InvalidText { .. })));
-        assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 3);
+        assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
         let running = start(scene.relay()).await;
-        scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "a-5"]).await;
+        scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"]).await;
         running.stop().await;
-        let destinations = Vec::from_iter(scene.post.arrived().into_iter().map(|(destination, _)| destination));
+        let with_key = scene.post.arrived().into_iter().filter(|(_, envelope)| envelope.key.is_some());
+        let destinations = Vec::from_iter(with_key.map(|(destination, _)| destination));
         assert_eq!(destinations, ["events", "right", "right", "Events", "right"]);
     }
 
