@@ -12,11 +12,14 @@ pub(crate) async fn check_tables<Db: Catalog>(
     tables: &Tables,
     schema: &str,
 ) -> sqlx::Result<Vec<Finding>> {
-    let mut findings = Vec::new();
+    let (mut findings, mut missing) = (Vec::new(), Vec::new());
     for needed in needed(tables, Db::CLAIMS_HAVE_NONCE) {
         let sentence = |end: String| format!("the table {:?} {end}", needed.name);
         let problems = match Db::describe(conn, schema, needed.name).await? {
-            None => vec![format!("does not exist; {RUN_MIGRATIONS}")],
+            None => {
+                missing.push(format!("{:?}", needed.name));
+                continue;
+            }
             Some(Err(Unfit(why))) => vec![why],
             Some(Ok(table)) => {
                 findings.extend(
@@ -29,6 +32,12 @@ pub(crate) async fn check_tables<Db: Catalog>(
         };
         findings.extend(problems.into_iter().map(sentence).map(Finding::problem));
     }
+    let missing = match &*missing {
+        [] => return Ok(findings),
+        [one] => format!("the table {one} does not exist"),
+        several => format!("the tables {} do not exist", several.join(", ")),
+    };
+    findings.insert(0, Finding::problem(format!("{missing}; {RUN_MIGRATIONS}")));
     Ok(findings)
 }
 

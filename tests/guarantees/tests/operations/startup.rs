@@ -308,9 +308,9 @@ on_each_database! {
                 .serve(charge::handler())
         };
         let refused = builder().build().await.unwrap_err();
-        assert_eq!(refused.problems().len(), 9, "{refused}");
+        assert_eq!(refused.problems().len(), 1, "{refused}");
         for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays", "inbox_outbox", "inbox_steps", "inbox_reports"] {
-            assert_reported(&refused, &[table, "does not exist", "migrate_on_start"]);
+            assert_reported(&refused, &[table, "do not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());
         broker.publish_copies("orders", order("m-1"), 2);
