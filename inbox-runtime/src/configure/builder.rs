@@ -100,12 +100,22 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Acks messages of these types that no handler takes, without a row and without a dead letter. A type that one
-    /// consumer takes and another misses by one letter is a dead letter of that one too, unless it is named here.
+    /// Acks messages of these types that no handler takes, without a row and without a dead letter. A type that only
+    /// a handler without `on` takes, and another misses by one letter, is a dead letter of that one, unless it is named here.
     pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         self.config
             .ignored
             .extend(types.into_iter().map(Into::into));
+        self
+    }
+
+    /// Says that these message types are different ones, although they look alike.
+    ///
+    /// Without it the start is refused if two consumers of a source name types that differ by up to two letters, or of which
+    /// one is part of the other: with a typo in `on`, one consumer would miss what is acked for the other.
+    pub fn distinct_types<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
+        let types = types.into_iter().map(Into::into).collect();
+        self.config.distinct_types.push(types);
         self
     }
 

@@ -29,5 +29,5 @@ pub use retry::RetryPolicy;
 pub(crate) use route::Route;
 pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
 pub(crate) use sharing::{Sharing, SharingLimits};
-pub(crate) use typos::Typos;
+pub(crate) use typos::{Typos, resemble};
 pub(crate) use wording::{in_words, list, out_of_range, place};

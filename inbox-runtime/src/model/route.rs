@@ -52,19 +52,17 @@ impl<Db: InboxDatabase> Route<Db> {
         handlers.filter(move |handler| takes_type(&handler.spec, type_name.as_deref()))
     }
 
-    /// The handlers that have a typo in `on`, as it seems, while another consumer takes the message.
+    /// The handlers that have a typo in `on`, as it seems, while one without `on` takes the message.
     pub(crate) fn near_misses(&self, envelope: &Envelope) -> Vec<Arc<Registered<Db>>> {
         if self.handlers.len() < 2 || self.capabilities.peer == Peer::Client {
             return Vec::new();
         }
-        let is_taken = |name: &str| {
-            self.handlers
-                .iter()
-                .any(|handler| takes_type(&handler.spec, Some(name)))
-        };
-        let name = envelope
-            .type_name()
-            .filter(|name| is_taken(name) && !self.ignored.contains(&**name));
+        let specs = self.handlers.iter().map(|handler| &handler.spec);
+        let name = envelope.type_name().filter(|name| {
+            specs.clone().any(|spec| spec.on.is_empty())
+                && !specs.clone().any(|spec| spec.on.contains(&&**name))
+                && !self.ignored.contains(&**name)
+        });
         name.map_or_else(Vec::new, |name| self.typos.missing(&name, &self.handlers))
     }
 

@@ -1,9 +1,12 @@
-//! Finds handlers that miss a type by one letter. While another consumer takes it, nothing else would be noticed.
+//! Finds a typo in `on`. While another consumer takes the type, nothing else would be noticed.
+//!
+//! Types that handlers name are compared at the start. What only a handler without `on` takes is compared when it comes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use inbox_core::InboxDatabase;
+use strsim::osa_distance;
 
 use super::handler::{Registered, takes_type};
 
@@ -52,21 +55,51 @@ impl Typos {
     }
 }
 
-/// Digits tell versions apart on purpose.
+/// Whether one letter or the spelling is all that differs. Strict, since a mistake here makes dead letters.
 fn is_nearly(one: &str, other: &str) -> bool {
-    let only = |text: &str, keeps: fn(&char) -> bool| {
-        String::from_iter(text.to_lowercase().chars().filter(keeps))
+    letters(one, other)
+        .is_some_and(|[short, long]| short.len() > 3 && osa_distance(&short, &long) <= 1)
+}
+
+/// Whether one may be meant as the other. Generous, since a mistake here costs one line of configuration.
+pub(crate) fn resemble(one: &str, other: &str) -> bool {
+    is_nearly(one, other)
+        || letters(one, other).is_some_and(|[short, long]| {
+            (short.len() > 4 && long.contains(&short))
+                || (short.len() > 7 && osa_distance(&short, &long) <= 2)
+        })
+}
+
+/// The letters of two types, the shorter first; `None` if their digits differ, which tell versions apart on purpose.
+fn letters(one: &str, other: &str) -> Option<[String; 2]> {
+    let only = |keeps: fn(&char) -> bool| {
+        [one, other].map(|text| String::from_iter(text.to_lowercase().chars().filter(keeps)))
     };
-    let [letters, digits] = [|c: &char| c.is_alphabetic(), char::is_ascii_digit]
-        .map(|keeps| [one, other].map(|text| only(text, keeps)));
-    digits[0] == digits[1]
-        && letters[0].len() > 3
-        && strsim::osa_distance(&letters[0], &letters[1]) <= 1
+    let (mut letters, digits) = (only(|c| c.is_alphabetic()), only(char::is_ascii_digit));
+    letters.sort_by_key(String::len);
+    (digits[0] == digits[1]).then_some(letters)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_slips_or_a_part_of_the_name_resemble_it_and_another_verb_does_not() {
+        for other in [
+            "PaymnetRecieved",
+            "PaymentRecievd",
+            "Payment",
+            "shop.PaymentReceived",
+            "payment_received",
+        ] {
+            assert!(resemble("PaymentReceived", other), "{other}");
+        }
+        for other in ["PaymentRefused", "PaymentReceived.v2", "Pay"] {
+            assert!(!resemble("PaymentReceived", other), "{other}");
+        }
+        assert!(!resemble("CustomerCreated", "CustomerUpdated"));
+    }
 
     #[test]
     fn a_letter_or_the_spelling_is_a_typo_and_a_version_is_none() {

@@ -256,6 +256,36 @@ async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_
     }
 }
 
+#[inbox_handler(consumer = "stock", on = "OrderPacked")]
+async fn packed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "mail", on = "OrderPlaced")]
+async fn placed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn similar_types_refuse_the_start_until_they_are_called_distinct() {
+    let sandbox = sqlx::Postgres::fresh(2).await;
+    let start = |distinct: &'static [&'static str]| {
+        TestInbox::start(&sandbox.pool, move |inbox| {
+            let inbox = inbox
+                .register(placed::handler())
+                .register(packed::handler())
+                .register(misspelt::handler());
+            inbox
+                .register(postgres::inline::handler())
+                .distinct_types(distinct.iter().copied())
+        })
+    };
+    let found = panic_of(start(&[])).await;
+    assert!(found.contains("`OrderPacked`, and"), "{found}");
+    let inbox = start(&["OrderPlaced", "OrderPacked", "OrderPlcaed"]).await;
+    assert_eq!(inbox.deliver(order("m-1")).await, Outcome::Processed);
+}
+
 #[inbox_handler(consumer = "mail", on = "Purchase")]
 async fn misnamed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
     Ok(())
