@@ -39,10 +39,14 @@ pub(crate) struct Chain<Db: SoakDatabase> {
 impl<Db: SoakDatabase> Chain<Db> {
     /// Its processes use the broker and the log of `others`.
     pub(crate) async fn prepare(others: &Duty) -> Self {
-        // Or a new process could overtake what the broker has not yet taken back from a dead one.
-        let one_consumer = [("x-single-active-consumer", AMQPValue::Boolean(true))];
+        let in_order = [
+            // Or a new process could overtake what the broker has not yet taken back from a dead one.
+            ("x-single-active-consumer", AMQPValue::Boolean(true)),
+            // Without any limit, what is handed back goes to the end of the queue.
+            ("x-delivery-limit", AMQPValue::LongInt(i32::MAX)),
+        ];
         let queue = async || {
-            TestQueue::on(&others.amqp, QueueKind::Quorum, &one_consumer)
+            TestQueue::on(&others.amqp, QueueKind::Quorum, &in_order)
                 .await
                 .name
         };

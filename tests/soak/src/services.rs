@@ -81,15 +81,16 @@ on_each_database! {
         fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
             let broker = RabbitMq::new(amqp);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
-            // When a consumer shuts down, RabbitMQ takes back what was on its way before what had arrived.
+            // What the guide asks of a queue that has to keep its order.
+            let queue = |n: usize| broker.queue(&queues[n]).delivery_limit(u32::MAX);
             let inbox = inbox.concurrency(1).prefetch(1);
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
                 Service::Billing => {
-                    let inbox = inbox.source("orders", broker.queue(&queues[0])).register(charge::handler());
+                    let inbox = inbox.source("orders", queue(0)).register(charge::handler());
                     inbox.state(queues[1].clone()).relay(publisher)
                 }
-                Service::Receipts => inbox.source("charges", broker.queue(&queues[1])).register(write_receipt::handler()),
+                Service::Receipts => inbox.source("charges", queue(1)).register(write_receipt::handler()),
             }
         }
 

@@ -190,6 +190,26 @@ async fn a_queue_can_be_made_without_a_delivery_limit() {
     assert_billed_once(&queue, source).await;
 }
 
+/// The guide promises it. With no limit at all the server puts it at the end.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit() {
+    let limit = [("x-delivery-limit", AMQPValue::LongInt(i32::MAX))];
+    let queue = TestQueue::on(&environment("AMQP_URL"), QueueKind::Quorum, &limit).await;
+    for id in ["m-1", "m-2"] {
+        queue.publish(order(id)).await;
+    }
+    let source = queue.source().delivery_limit(u32::MAX);
+    for _ in 0..REDELIVERIES {
+        let mut assignment = source.open(NonZeroUsize::MIN).await.unwrap();
+        let first = next(&mut assignment).await;
+        assert_eq!(first.envelope.id.as_deref(), Some("m-1"));
+        assignment.deliveries.stop().await;
+        let verdict = (first.token, Verdict::HandBack { delay: None });
+        assignment.settle.settle(vec![verdict]).await;
+        eventually("it is back", || async { queue.seen().await.ready == 2 }).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn hand_backs_do_not_use_up_the_limit_of_an_existing_queue() {
     let kind = ("x-queue-type", text("quorum"));
