@@ -153,7 +153,7 @@ impl Overview {
         let quiet = Vec::from_iter(self.consumers.iter().filter(is_quiet));
         (!quiet.is_empty()).then(|| {
             format!(
-                "No message since the start, or for an hour: {}. If there should be some, check `on` and the name of the queue.",
+                "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
                 list(quiet.iter().map(|(name, _)| name.as_str()))
             )
         })
