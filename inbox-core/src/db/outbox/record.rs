@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::rows::OutboxRows;
-use super::take::Round;
+use super::take::{Marked, Round};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, changed};
 use crate::dead_letter::FailureText;
@@ -79,13 +79,6 @@ impl Fate {
             ),
         }
     }
-}
-
-/// How many rows were to be marked as sent, and how many of them stood in no line and are.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Marked {
-    wanted: usize,
-    done: usize,
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use super::record::Marked;
 use super::rows::{OutboxRows, OutboxState, is_due};
 use crate::db::dialect::{Dialect, age, has_id};
 use crate::db::driver::{Query, Row};
@@ -80,6 +79,13 @@ pub struct Round {
     /// The keys whose lines it has read, or adds to.
     pub(super) lines: BTreeSet<String>,
     pub(super) marked_ahead: Option<Marked>,
+}
+
+/// How many rows were to be marked as sent, and how many of them stood in no line and are.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marked {
+    pub(super) wanted: usize,
+    pub(super) done: usize,
 }
 
 impl Round {
