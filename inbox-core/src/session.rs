@@ -12,8 +12,8 @@ use crate::db::driver::check_depth;
 use crate::db::outbox::write::OutboxName;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, RoundBegin, StepRows,
-    StoredRows, TransactionOptions, answer, attempts, commit,
+    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PassedOverRows, PurgeBatch, Purged,
+    RoundBegin, StepRows, StoredRows, TransactionOptions, answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
@@ -447,6 +447,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// What consumers have passed over, in the open transaction.
+    pub fn passed_over(&mut self) -> PassedOverRows<'_, Db> {
+        PassedOverRows::new(self.tx.conn(), &self.layout.statements)
     }
 
     /// The outbox, in the open transaction.

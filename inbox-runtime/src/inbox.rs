@@ -13,7 +13,7 @@ use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, keep_watch};
 use crate::operate::stored::{Progress, Rehearsal};
 use crate::operate::{OperatorError, Purge, Reporter};
-use crate::process::{hand_back, rehearse, run_store, run_worker};
+use crate::process::{Review, hand_back, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
 
@@ -28,6 +28,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
     pub(crate) reporter: Option<Reporter<Db>>,
+    pub(crate) review: Option<Review<Db>>,
 }
 
 /// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
@@ -142,6 +143,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             self.relay
                 .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
+        tasks.extend(self.review.map(|review| tokio::spawn(review.run())));
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         tasks.extend(
             self.reporter

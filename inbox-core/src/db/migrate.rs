@@ -7,8 +7,17 @@ use super::dialect::{Dialect, as_configured};
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 9] = [
-    "inbox", "messages", "waking", "stored", "replays", "answers", "outbox", "steps", "reports",
+const MIGRATIONS: [&str; 10] = [
+    "inbox",
+    "messages",
+    "waking",
+    "stored",
+    "replays",
+    "answers",
+    "outbox",
+    "steps",
+    "reports",
+    "passed_over",
 ];
 
 /// The SQL files of one database.

@@ -28,6 +28,8 @@ pub enum DeadLetterReason {
     NoOrderingKey,
     /// What its handler's `not_before` names is no time. A replay runs it at once.
     InvalidTime,
+    /// An earlier version of its consumer passed it over, and this one takes it: its `on` or `from` was wrong.
+    Missed,
 }
 
 impl DeadLetterReason {
@@ -43,6 +45,7 @@ impl DeadLetterReason {
         Self::Collision,
         Self::NoOrderingKey,
         Self::InvalidTime,
+        Self::Missed,
     ];
 
     /// The word that is stored.
@@ -59,6 +62,7 @@ impl DeadLetterReason {
             Self::Collision => "collision",
             Self::NoOrderingKey => "no_ordering_key",
             Self::InvalidTime => "invalid_time",
+            Self::Missed => "missed",
         }
     }
 

@@ -7,17 +7,18 @@ use std::time::Duration;
 use inbox_core::{
     Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
-    SharingLimits, Typos, UNROUTED_LANE, listens_to,
+    SharingLimits, Subscriber, UNROUTED_LANE, listens_to,
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
 use crate::operate::{Purge, Reporter, Retentions};
+use crate::process::Review;
 use crate::receive::{BrokerReceiver, Demands, Poller};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
@@ -41,8 +42,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
+    let news = Arc::default();
+    let subscribers = subscribers(&config, &news);
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
+    let handlers =
+        candidates.map(|candidate| register(&config, &layout, &consumers, &subscribers, candidate));
     let any_source = Route {
         source: String::new(),
         system: "inbox",
@@ -52,7 +56,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         handlers: handlers.collect::<Option<_>>()?,
         ignored: Arc::new(config.ignored.clone()),
         unrouted: Arc::new(Counters::new("", u32::MAX)),
-        typos: Typos::default(),
     };
     let mut receivers = Vec::new();
     for ((name, source), (learned, demands)) in
@@ -103,6 +106,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         exclusive: [Exclusive::default(), Exclusive::default()],
         to_store,
         backlog,
+        subscribers,
         without_relay: relay.is_none().then(Once::new),
         monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
         clock,
@@ -126,6 +130,10 @@ pub(super) fn assemble<Db: InboxDatabase>(
             policy,
             retentions,
         });
+    let review = (!cx.subscribers.is_empty()).then(|| {
+        let routes = receivers.iter().map(|receiver| receiver.route.clone());
+        Review::new(Arc::clone(&cx), routes.collect(), news)
+    });
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),
         cx,
@@ -135,7 +143,22 @@ pub(super) fn assemble<Db: InboxDatabase>(
         relay,
         purge,
         reporter,
+        review,
     })
+}
+
+/// None for a consumer that is alone: what it does not take is a dead letter.
+fn subscribers<Db: InboxDatabase>(config: &Config<Db>, news: &Arc<Notify>) -> Vec<Arc<Subscriber>> {
+    let (consumers, most) = (config.consumers(), config.settings.keep_passed_over);
+    if consumers.len() < 2 || most == 0 {
+        return Vec::new();
+    }
+    let subscriber = |name| Subscriber::new(name, config.specs(), most.into(), Arc::clone(news));
+    consumers
+        .into_iter()
+        .map(subscriber)
+        .map(Arc::new)
+        .collect()
 }
 
 fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
@@ -182,6 +205,7 @@ fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     layout: &Layout<Db>,
     consumers: &[&str],
+    subscribers: &[Arc<Subscriber>],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Registered<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
@@ -204,6 +228,10 @@ fn register<Db: InboxDatabase>(
             .max_attempts
             .map_or(Attempts::ForADay, Attempts::AtMost),
         recovery: Recovery::new(),
+        subscriber: subscribers
+            .iter()
+            .find(|subscriber| subscriber.consumer == spec.consumer)
+            .cloned(),
         first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE

@@ -100,8 +100,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Acks messages of these types that no handler takes, without a row and without a dead letter. A type that only
-    /// a handler without `on` takes, and another misses by one letter, is a dead letter of that one, unless it is named here.
+    /// Acks messages of these types that no handler takes, without a row and without a dead letter.
     pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         self.config
             .ignored
@@ -317,6 +316,17 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// years). Then the [purge](Self::purge) of a process with a relay removes it. What is not sent is never removed.
     pub const fn keep_sent(mut self, time: Duration) -> Self {
         self.config.settings.keep_sent = time;
+        self
+    }
+
+    /// How many messages are kept that a consumer passes over while one of its subscriptions is new (default 100,000 for each
+    /// consumer; 0: none). So a wrong `on` or `from` [loses nothing](crate::guide::failures#a-wrong-on-or-from).
+    ///
+    /// A subscription is one type from one source, and is new until it has processed a message, in any process. Until then
+    /// each message that only other consumers take costs a row with its payload. The rows are deleted when no subscription
+    /// is new any more, and else after the [retention](Self::retention).
+    pub const fn keep_passed_over(mut self, messages: u32) -> Self {
+        self.config.settings.keep_passed_over = messages;
         self
     }
 

@@ -8,6 +8,7 @@ use super::attempts::Attempts;
 use super::recovery::Recovery;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
+use super::subscriber::Subscriber;
 use crate::observe::Counters;
 
 pub(crate) struct Registered<Db: InboxDatabase> {
@@ -25,6 +26,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) recovery: Recovery,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
+    /// Its consumer, if what that passes over may be kept.
+    pub(crate) subscriber: Option<Arc<Subscriber>>,
     /// For the warning that its `order_by` has found nothing.
     pub(crate) first_without_key: Once,
 }

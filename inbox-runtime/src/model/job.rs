@@ -10,6 +10,7 @@ use super::handler::Registered;
 use super::outcome::{Outcome, Retry};
 use super::receipt::{Receipt, Stored};
 use super::route::Route;
+use super::subscriber::Subscriber;
 use crate::observe::{Counters, Refusals};
 use crate::wait::{Ordered, OrderingKey, backoff};
 
@@ -20,10 +21,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) envelope: Envelope,
     pub(crate) route: Arc<Route<Db>>,
     pub(crate) receipt: Arc<Receipt>,
-    /// Or why there is none.
-    pub(crate) handler: Result<Arc<Registered<Db>>, String>,
-    /// Instead of a handler, the one that nearly takes its type. The dead letter is its consumer's.
-    pub(crate) missed: Option<Arc<Registered<Db>>>,
+    pub(crate) handler: Result<Arc<Registered<Db>>, Unrouted>,
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The largest group that it may join. A [fresh](Self::is_fresh) job joins any.
     pub(crate) group_limit: Option<usize>,
@@ -48,6 +46,17 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) reply: Option<Box<Reply>>,
 }
 
+/// What becomes of a job that has no handler.
+#[derive(Clone)]
+pub(crate) enum Unrouted {
+    /// Its type is acked without a row.
+    Ignored,
+    /// A dead letter, for this reason.
+    Refused(String),
+    /// Others take it. It is kept for this consumer, in case it should have too.
+    PassedOver(Arc<Subscriber>),
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     Open,
@@ -60,10 +69,14 @@ impl<Db: InboxDatabase> Job<Db> {
         envelope: Envelope,
         route: Arc<Route<Db>>,
         receipt: Arc<Receipt>,
-        handler: Result<Arc<Registered<Db>>, String>,
+        handler: Result<Arc<Registered<Db>>, Unrouted>,
     ) -> Self {
         let runs_alone = receipt.is_redelivered || route.capabilities.peer == Peer::Client;
         Self {
+            status: match handler {
+                Err(Unrouted::Ignored) => Status::Finished,
+                _ => Status::Open,
+            },
             ordering_key: handler
                 .as_ref()
                 .ok()
@@ -77,8 +90,6 @@ impl<Db: InboxDatabase> Job<Db> {
             route,
             receipt,
             handler,
-            missed: None,
-            status: Status::Open,
             conflicts: 0,
             lost_connections: 0,
             uncounted_tries: 0,

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use inbox_core::{
-    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy, Peer,
+    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy,
 };
 
-use super::handler::{Registered, takes_type};
+use super::handler::{Registered, listens_to, takes_type};
 use super::place;
-use super::typos::Typos;
 use crate::observe::Counters;
 
 pub(crate) struct Route<Db: InboxDatabase> {
@@ -24,7 +23,12 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// What became of the messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
-    pub(crate) typos: Typos,
+}
+
+impl<Db: InboxDatabase> Clone for Route<Db> {
+    fn clone(&self) -> Self {
+        self.with(self.capabilities.clone())
+    }
 }
 
 impl<Db: InboxDatabase> Route<Db> {
@@ -39,31 +43,17 @@ impl<Db: InboxDatabase> Route<Db> {
             handlers: self.handlers.clone(),
             ignored: Arc::clone(&self.ignored),
             unrouted: Arc::clone(&self.unrouted),
-            typos: Typos::default(),
         }
     }
 
-    /// The handlers that take the type of a message.
+    /// The handlers that take a message of this type.
     pub(crate) fn takers<'r>(
         &'r self,
-        envelope: &'r Envelope,
+        type_name: Option<&'r str>,
     ) -> impl Iterator<Item = &'r Arc<Registered<Db>>> {
-        let (handlers, type_name) = (self.handlers.iter(), envelope.type_name());
-        handlers.filter(move |handler| takes_type(&handler.spec, type_name.as_deref()))
-    }
-
-    /// The handlers that have a typo in `on`, as it seems, while one without `on` takes the message.
-    pub(crate) fn near_misses(&self, envelope: &Envelope) -> Vec<Arc<Registered<Db>>> {
-        if self.handlers.len() < 2 || self.capabilities.peer == Peer::Client {
-            return Vec::new();
-        }
-        let specs = self.handlers.iter().map(|handler| &handler.spec);
-        let name = envelope.type_name().filter(|name| {
-            specs.clone().any(|spec| spec.on.is_empty())
-                && !specs.clone().any(|spec| spec.on.contains(&&**name))
-                && !self.ignored.contains(&**name)
-        });
-        name.map_or_else(Vec::new, |name| self.typos.missing(&name, &self.handlers))
+        self.handlers.iter().filter(move |handler| {
+            listens_to(&handler.spec, &self.source) && takes_type(&handler.spec, type_name)
+        })
     }
 
     pub(crate) fn ordering_key<'e>(

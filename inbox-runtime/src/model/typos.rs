@@ -1,62 +1,9 @@
-//! Finds a typo in `on`. While another consumer takes the type, nothing else would be noticed.
-//!
-//! Types that handlers name are compared at the start. What only a handler without `on` takes is compared when it comes.
+//! Whether one message type may be a typo of another.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
-
-use inbox_core::InboxDatabase;
 use strsim::osa_distance;
 
-use super::handler::{Registered, takes_type};
-
-/// Types come from producers, so there may be any number.
-const MOST_TYPES: usize = 1000;
-
-/// For each type that was looked at, the places of the handlers that miss it.
-#[derive(Default)]
-pub(crate) struct Typos(Mutex<HashMap<String, Vec<usize>>>);
-
-impl Typos {
-    /// One handler for each consumer that does not take the type, and nearly does. `all` is the same in every call.
-    pub(super) fn missing<Db: InboxDatabase>(
-        &self,
-        type_name: &str,
-        all: &[Arc<Registered<Db>>],
-    ) -> Vec<Arc<Registered<Db>>> {
-        let handlers = |places: &[usize]| {
-            places
-                .iter()
-                .filter_map(|place| all.get(*place).cloned())
-                .collect()
-        };
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(places) = seen.get(type_name) {
-            return handlers(places);
-        }
-        let takers = all
-            .iter()
-            .filter(|handler| takes_type(&handler.spec, Some(type_name)));
-        let mut served = Vec::from_iter(takers.map(|handler| handler.spec.consumer));
-        let mut places = Vec::new();
-        for (place, handler) in all.iter().enumerate() {
-            let spec = &handler.spec;
-            if !served.contains(&spec.consumer)
-                && spec.on.iter().any(|named| is_nearly(named, type_name))
-            {
-                served.push(spec.consumer);
-                places.push(place);
-            }
-        }
-        if seen.len() < MOST_TYPES {
-            seen.insert(type_name.to_owned(), places.clone());
-        }
-        handlers(&places)
-    }
-}
-
-/// Whether one letter or the spelling is all that differs. Strict, since a mistake here makes dead letters.
-fn is_nearly(one: &str, other: &str) -> bool {
+/// Whether one letter or the spelling is all that differs. Strict, since a mistake here is a false alarm.
+pub(crate) fn is_nearly(one: &str, other: &str) -> bool {
     letters(one, other)
         .is_some_and(|[short, long]| short.len() > 3 && osa_distance(&short, &long) <= 1)
 }

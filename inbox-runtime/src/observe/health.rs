@@ -32,6 +32,9 @@ pub struct Health {
     ///
     /// [`Monitor::relay`]: crate::Monitor::relay
     pub is_outbox_stuck: bool,
+    /// A sentence for each consumer that passes over a type which it used to take, or which is one letter off its own
+    /// ([`keep_passed_over`](crate::InboxBuilder::keep_passed_over)).
+    pub likely_misses: Vec<String>,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
     /// privilege, a dead letter that cannot be stored.
     pub fault: Option<String>,
@@ -46,7 +49,7 @@ impl Health {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, paused, failing, stuck or at fault, and from ten recent dead letters on.
+    /// Must somebody look? Yes if anything is down, paused, failing, stuck, at fault or likely to miss messages, and from ten recent dead letters on.
     /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
@@ -102,6 +105,7 @@ impl Health {
             troubles
                 .push("the outbox has a dead letter, or a message that does not go out".to_owned());
         }
+        troubles.extend(self.likely_misses.iter().cloned());
         troubles.extend(self.fault.clone());
         troubles
     }

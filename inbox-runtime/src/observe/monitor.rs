@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
+use super::doubt::Doubt;
 use super::health::{Condition, Health, Watched};
 use super::metrics::{HAS_METRICS, SourceMeters, show_health};
 use super::relay::{RelayStatus, RelayWatch};
@@ -53,6 +54,7 @@ struct State {
     sources: Named<SourceWatch>,
     relay: Option<Arc<RelayWatch>>,
     fault: Mutex<Option<(Instant, String)>>,
+    doubts: Mutex<Vec<Doubt>>,
     stop: CancellationToken,
 }
 
@@ -71,6 +73,7 @@ impl Monitor {
             sources,
             relay,
             fault: Mutex::default(),
+            doubts: Mutex::default(),
             stop,
         }))
     }
@@ -106,7 +109,7 @@ impl Monitor {
         let is_paused = Counters::is_paused;
         let sources = state.sources.iter();
         let all = state.consumers.iter().chain(&state.unrouted);
-        let fault = self.fault().clone();
+        let fault = lock(&state.fault).clone();
         Health {
             is_stopping: state.stop.is_cancelled(),
             database: state.database.condition(),
@@ -122,6 +125,7 @@ impl Monitor {
             is_outbox_stuck: self
                 .relay()
                 .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
+            likely_misses: self.doubts(true),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
@@ -165,12 +169,23 @@ impl Monitor {
     /// Logs a fault that a person has to repair, and shows it in the health.
     pub(crate) fn report_fault(&self, what: &str, error: &str) {
         tracing::error!(error, "{what}; the message is tried again");
-        *self.fault() = Some((Instant::now(), format!("{what}: {error}")));
+        *lock(&self.0.fault) = Some((Instant::now(), format!("{what}: {error}")));
     }
 
-    fn fault(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
-        self.0.fault.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn show_doubts(&self, doubts: Vec<Doubt>) {
+        *lock(&self.0.doubts) = doubts;
     }
+
+    /// What is said of the consumers that are likely to miss messages, or else of those that only may.
+    pub(crate) fn doubts(&self, are_likely: bool) -> Vec<String> {
+        let doubts = lock(&self.0.doubts);
+        let meant = doubts.iter().filter(|doubt| doubt.is_likely == are_likely);
+        meant.map(|doubt| doubt.text.clone()).collect()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn names(all: &Named<Counters>, is_meant: fn(&Counters) -> bool) -> Vec<String> {

@@ -149,6 +149,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
             troubles: health.troubles(),
+            doubts: self.cx.monitor.doubts(false),
             ..report
         }
     }

@@ -22,6 +22,8 @@ pub(crate) struct ProcessReport {
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
     pub(crate) troubles: Vec<String>,
+    /// Of consumers that may be missing messages, with no sign that they do.
+    pub(crate) doubts: Vec<String>,
     /// What happened in this minute. Messages that no handler takes have an empty name.
     pub(crate) consumers: BTreeMap<String, Figures>,
     /// How many each consumer has processed in a second, since the report before.
@@ -84,6 +86,7 @@ impl Retentions {
             (has_sources, Expiring::Claims, settings.retention),
             (has_sources, Expiring::Attempts, settings.retention),
             (has_sources, Expiring::Steps, settings.retention),
+            (has_sources, Expiring::PassedOver, settings.retention),
             (has_sources, Expiring::Stored, settings.keep_stored),
             (has_relay, Expiring::Sent, settings.keep_sent),
         ];

@@ -6,7 +6,6 @@ use std::time::Duration;
 use inbox_core::{Assignment, InboxDatabase, Peer, Reply, Source, SourceError, Verdict};
 
 use super::demands::Demands;
-use super::first_messages::FirstMessages;
 use super::prefetch::Prefetch;
 use super::routing;
 use crate::model::{Context, Route};
@@ -29,16 +28,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
     pub(crate) async fn run(mut self, cx: Arc<Context<Db>>) {
         // Only a delivery resets it: a source that opens and is lost at once keeps its back-off.
         let mut tries = 0_u32;
-        let mut first = FirstMessages::default();
         while let Some(opened) = cx.unless_stopped(self.open(&cx)).await {
             tries = tries.saturating_add(1);
             let (what, error) = match opened {
                 Err(error) => ("the source cannot be opened; trying again", error),
                 Ok((assignment, route)) => {
-                    match self
-                        .receive(&cx, assignment, route, &mut tries, &mut first)
-                        .await
-                    {
+                    match self.receive(&cx, assignment, route, &mut tries).await {
                         Ok(()) => return,
                         Err(error) => ("the source was lost; opening it again", error),
                     }
@@ -85,7 +80,6 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         mut assignment: Assignment,
         route: Arc<Route<Db>>,
         tries: &mut u32,
-        first: &mut FirstMessages,
     ) -> Result<(), SourceError> {
         // Of this assignment alone: what an earlier one left behind is void, and may linger.
         let prefetch = Prefetch::new(cx.prefetch);
@@ -95,7 +89,6 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
             self.watch.meters.consumed.increment(1);
-            first.note(&route, &delivery.envelope);
             // Here, because the only worker may be the one that has the copy.
             if route.capabilities.peer == Peer::Client
                 && routing::is_in_work(cx, &route, &delivery.envelope)

@@ -3,7 +3,6 @@
 mod broker;
 mod database;
 mod demands;
-mod first_messages;
 mod prefetch;
 mod routing;
 

@@ -5,20 +5,16 @@ use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Delivery, Envelope, InboxDatabase, Settle};
-use smallvec::SmallVec;
+use inbox_core::{Delivery, Envelope, InboxDatabase, Peer, Settle};
+use smallvec::{SmallVec, smallvec};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
-    Context, Job, Receipt, Registered, Route, Status, Stored, handler_of_row, list, listens_to,
-    place, takes_type,
+    Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list,
 };
 
-/// Why no handler gets a message.
-enum Unrouted {
-    Ignored,
-    Refused(String),
-}
+/// What each job of a delivery is for. There is at least one.
+type Parts<Db> = SmallVec<[Result<Arc<Registered<Db>>, Unrouted>; 2]>;
 
 pub(super) fn enqueue<Db: InboxDatabase>(
     cx: &Context<Db>,
@@ -28,13 +24,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     slot: OwnedSemaphorePermit,
     stored: Option<Arc<Stored>>,
 ) {
-    let handlers = handlers(route, &delivery.envelope, stored.as_deref());
-    let near_misses = match &handlers {
-        Ok(handlers) if stored.is_none() && handlers.len() < route.handlers.len() => {
-            route.near_misses(&delivery.envelope)
-        }
-        _ => Vec::new(),
-    };
+    let parts = parts(cx, route, &delivery.envelope, stored.as_deref());
     let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
     let receipt = Arc::new(Receipt {
         at: Instant::now(),
@@ -44,37 +34,13 @@ pub(super) fn enqueue<Db: InboxDatabase>(
         stored,
         is_redelivered: delivery.redelivered || earlier_deliveries > 0,
         earlier_deliveries,
-        jobs: handlers.as_ref().map_or(1, SmallVec::len) + near_misses.len(),
+        jobs: parts.len(),
         acked_jobs: 0.into(),
     });
-    let job =
-        |(envelope, receipt), handler| Job::new(envelope, Arc::clone(route), receipt, handler);
-    let parts = (delivery.envelope, receipt);
-    for handler in near_misses {
-        let why = format!(
-            "messages of type {:?} miss {}, which takes {}; if that is a typo in its `on`, correct it and replay them, else \
-             add the type to the builder's `.ignore([..])`",
-            parts.0.type_name().unwrap_or_default(),
-            place(&handler.spec),
-            list(handler.spec.on.iter().copied())
-        );
-        cx.queue.push(Job {
-            missed: Some(handler),
-            ..job(parts.clone(), Err(why))
-        });
-    }
-    match handlers {
-        // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
-        Ok(handlers) => {
-            for (parts, handler) in repeat_n(parts, handlers.len()).zip(handlers) {
-                cx.submit(job(parts, Ok(handler)));
-            }
-        }
-        Err(Unrouted::Refused(why)) => cx.queue.push(job(parts, Err(why))),
-        Err(Unrouted::Ignored) => cx.queue.push(Job {
-            status: Status::Finished,
-            ..job(parts, Err(String::new()))
-        }),
+    // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
+    let copies = repeat_n((delivery.envelope, receipt), parts.len());
+    for ((envelope, receipt), handler) in copies.zip(parts) {
+        cx.submit(Job::new(envelope, Arc::clone(route), receipt, handler));
     }
 }
 
@@ -90,30 +56,55 @@ pub(super) fn is_in_work<Db: InboxDatabase>(
     })
 }
 
-fn handlers<Db: InboxDatabase>(
+fn parts<Db: InboxDatabase>(
+    cx: &Context<Db>,
     route: &Route<Db>,
     envelope: &Envelope,
     stored: Option<&Stored>,
-) -> Result<SmallVec<[Arc<Registered<Db>>; 2]>, Unrouted> {
+) -> Parts<Db> {
     if let Some(why) = stored.and_then(|stored| stored.unreadable.clone()) {
-        return Err(Unrouted::Refused(why));
+        return smallvec![Err(Unrouted::Refused(why))];
     }
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
-    let takes = |handler: &&Arc<Registered<Db>>| {
-        listens_to(&handler.spec, &route.source) && takes_type(&handler.spec, type_name)
-    };
     let consumer = stored.and_then(|stored| stored.consumer.as_deref());
-    let handlers: SmallVec<_> = match consumer {
+    let mut parts: Parts<Db> = match consumer {
         Some(consumer) => SmallVec::from_iter(
-            handler_of_row(&route.handlers, consumer, &route.source, type_name).cloned(),
+            handler_of_row(&route.handlers, consumer, &route.source, type_name)
+                .cloned()
+                .map(Ok),
         ),
-        None => route.handlers.iter().filter(takes).cloned().collect(),
+        None => route.takers(type_name).cloned().map(Ok).collect(),
     };
-    if !handlers.is_empty() {
-        return Ok(handlers);
+    if parts.is_empty() {
+        return smallvec![Err(without_handler(route, envelope, stored))];
     }
-    let why = match type_name {
+    // A client hears who took its request.
+    if consumer.is_none()
+        && parts.len() < cx.subscribers.len()
+        && route.capabilities.peer != Peer::Client
+        && !type_name.is_some_and(|name| route.ignored.contains(name))
+    {
+        for subscriber in &cx.subscribers {
+            let takes = parts
+                .iter()
+                .flatten()
+                .any(|handler| handler.spec.consumer == subscriber.consumer);
+            if !takes && subscriber.keeps(&route.source, type_name) {
+                parts.push(Err(Unrouted::PassedOver(Arc::clone(subscriber))));
+            }
+        }
+    }
+    parts
+}
+
+fn without_handler<Db: InboxDatabase>(
+    route: &Route<Db>,
+    envelope: &Envelope,
+    stored: Option<&Stored>,
+) -> Unrouted {
+    let consumer = stored.and_then(|stored| stored.consumer.as_deref());
+    let why = match envelope.type_name().as_deref() {
         None => match envelope.body() {
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; let the producer set the \
@@ -134,9 +125,9 @@ fn handlers<Db: InboxDatabase>(
         }
         // Somebody wants it processed, so it must not vanish in a process that ignores it.
         Some(_) if stored.is_some() => "messages of its type are ignored".to_owned(),
-        Some(_) => return Err(Unrouted::Ignored),
+        Some(_) => return Unrouted::Ignored,
     };
-    Err(Unrouted::Refused(why))
+    Unrouted::Refused(why)
 }
 
 fn types_taken<Db: InboxDatabase>(route: &Route<Db>, consumer: Option<&str>) -> String {

@@ -21,6 +21,7 @@ pub(super) const FILES: Files = [
     include_str!("../../../migrations/mysql/0007_outbox.sql"),
     include_str!("../../../migrations/mysql/0008_steps.sql"),
     include_str!("../../../migrations/mysql/0009_reports.sql"),
+    include_str!("../../../migrations/mysql/0010_passed_over.sql"),
 ];
 
 /// How many seconds a migration waits for another one.

@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 10] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -214,6 +214,22 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
+    let passed_over = Needed {
+        name: tables.passed_over_name(),
+        columns: vec![
+            ("id", Integer(8), WithSerial),
+            ("consumer_name", CONSUMER, Always),
+            ("version", Id(32), Always),
+            ("source", NAME, Always),
+            ("message_type", NOTE, Sometimes),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("kept_at", Time, WithNow),
+        ],
+        keys: &[&["id"]],
+        expires_by: Some("kept_at"),
+        privileges: &["SELECT", "INSERT", "DELETE"],
+    };
     [
         claims,
         dead_letters,
@@ -224,5 +240,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9
         outbox,
         steps,
         reports,
+        passed_over,
     ]
 }

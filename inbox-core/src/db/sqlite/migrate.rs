@@ -15,6 +15,7 @@ pub(super) const FILES: Files = [
     include_str!("../../../migrations/sqlite/0007_outbox.sql"),
     include_str!("../../../migrations/sqlite/0008_steps.sql"),
     include_str!("../../../migrations/sqlite/0009_reports.sql"),
+    include_str!("../../../migrations/sqlite/0010_passed_over.sql"),
 ];
 
 pub(super) async fn migrate(

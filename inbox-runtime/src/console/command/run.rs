@@ -277,8 +277,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         troubles
             .iter()
             .for_each(|trouble| screen.say(&format!(" - {}", readable::line(trouble))));
-        if let Some(quiet) = overview.quiet() {
-            screen.say(&readable::line(&quiet));
+        for hint in overview.hints() {
+            screen.say(&readable::line(&hint));
         }
         screen.say("");
         screen.record("unfinished", &sheets::unfinished(unfinished));

@@ -80,8 +80,8 @@ async fn overview<Db: InboxDatabase>(operator: &Operator<Db>) -> View {
                 ul { @for trouble in &troubles { li { (line(trouble)) } } }
             }
         }
-        @if let Some(quiet) = overview.quiet() {
-            p.banner { (line(&quiet)) }
+        @for hint in overview.hints() {
+            p.banner { (line(&hint)) }
         }
         div.tiles {
             @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {

@@ -145,29 +145,37 @@ impl Overview {
             .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
     }
 
-    /// Names the consumers that get nothing. That is no trouble, but it is all that shows of a wrong type or queue.
-    pub(crate) fn quiet(&self) -> Option<String> {
+    /// What is no trouble, but all that shows of a wrong type, source or queue.
+    pub(crate) fn hints(&self) -> Vec<String> {
+        let reports = || self.running().map(|filed| &filed.report);
+        // They are about the tables, so those of one process will do.
+        let mut doubts = reports().map(|report| &report.doubts);
+        if let Some(doubts) = doubts.find(|doubts| !doubts.is_empty()) {
+            return doubts.clone();
+        }
         let is_quiet = |(name, consumer): &(&String, &Consumer)| {
             !name.is_empty() && consumer.running > 0 && consumer.is_quiet
         };
         let quiet = Vec::from_iter(self.consumers.iter().filter(is_quiet));
-        (!quiet.is_empty()).then(|| {
-            format!(
-                "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
-                list(quiet.iter().map(|(name, _)| name.as_str()))
-            )
-        })
+        // A source that is down or paused is reason enough.
+        if quiet.is_empty() || reports().any(|report| !report.troubles.is_empty()) {
+            return Vec::new();
+        }
+        vec![format!(
+            "No message since the start, or for an hour: {}. If there should be some, check the name of the queue.",
+            list(quiet.iter().map(|(name, _)| name.as_str()))
+        )]
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Filed<ProcessReport>> {
+        let all = self.processes.iter();
+        all.filter_map(|(presence, filed)| (*presence == Presence::Running).then_some(filed))
     }
 
     /// Why somebody must look, one sentence each.
     pub(crate) fn troubles(&self) -> Vec<String> {
-        let running = || {
-            self.processes
-                .iter()
-                .filter(|(presence, _)| *presence == Presence::Running)
-        };
         let mut troubles = Vec::new();
-        for (_, Filed { report, .. }) in running() {
+        for Filed { report, .. } in self.running() {
             troubles.extend(
                 report
                     .troubles
@@ -189,7 +197,7 @@ impl Overview {
             .any(|table| retentions.purge_lag(table) > Some(PURGE_LAG));
         let others = [
             (
-                running().next().is_none(),
+                self.running().next().is_none(),
                 "no inbox is running on these tables",
             ),
             (

@@ -199,7 +199,7 @@ async fn unclaimed<Db: InboxDatabase>(
 ) -> Outcome {
     unless_for_another_version(worker.cx, job, text)?;
     unless_paused(job, text)?;
-    let from = meant(job).map_or(IdFrom::MessageId, |spec| spec.id);
+    let from = spec_of(job).map_or(IdFrom::MessageId, |spec| spec.id);
     let id = job.id(from).ok();
     let letter = letter_of(job, id.as_ref().map(MessageId::as_str), reason, text);
     let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id) else {
@@ -219,9 +219,8 @@ async fn unclaimed<Db: InboxDatabase>(
     }
 }
 
-fn meant<Db: InboxDatabase>(job: &Job<Db>) -> Option<&HandlerSpec> {
-    let handler = job.handler.as_ref().ok().or(job.missed.as_ref());
-    handler.map(|handler| &handler.spec)
+fn spec_of<Db: InboxDatabase>(job: &Job<Db>) -> Option<&HandlerSpec> {
+    job.handler.as_ref().ok().map(|handler| &handler.spec)
 }
 
 fn letter_of<'a, Db: InboxDatabase>(
@@ -230,7 +229,7 @@ fn letter_of<'a, Db: InboxDatabase>(
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
-    let spec = meant(job);
+    let spec = spec_of(job);
     let mut letter = DeadLetter::new(&job.route.source, &job.envelope, reason, text);
     letter.consumer = spec.map(|spec| spec.consumer).or(job.receipt.stored_for());
     letter.handler = spec.map(|spec| spec.name);

@@ -21,7 +21,7 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
 }
 
 /// The transaction that has won the claim; `None` if the message was processed.
-pub(super) async fn try_claim<Db: InboxDatabase>(
+pub(crate) async fn try_claim<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     key: ClaimKey<'_>,
     envelope: &Envelope,
@@ -35,7 +35,7 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     Ok(None)
 }
 
-pub(super) async fn commit_without_claim<Db: InboxDatabase>(
+pub(crate) async fn commit_without_claim<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     mut session: Session<Db>,
     key: ClaimKey<'_>,

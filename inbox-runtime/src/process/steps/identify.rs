@@ -6,7 +6,7 @@ use std::time::Instant;
 use inbox_core::{InboxDatabase, MessageId};
 use smallvec::SmallVec;
 
-use crate::model::{Context, Job, Registered, Status};
+use crate::model::{Context, Job, Registered, Status, Unrouted};
 use crate::process::worker::{Group, Member, Refusal, State, Worker};
 use crate::wait::Taken;
 
@@ -15,6 +15,8 @@ pub(crate) enum Work<Db: InboxDatabase> {
     Group(Group<Db>),
     /// It becomes a dead letter.
     Refused(Taken<Job<Db>>, Refusal),
+    /// It is kept for a consumer that does not take it.
+    PassedOver(Taken<Job<Db>>),
     /// Its type is ignored, or it still waits.
     NotDue(Taken<Job<Db>>),
 }
@@ -53,7 +55,9 @@ pub(super) fn gather<Db: InboxDatabase>(
     }
     let handler = match job.handler.clone() {
         Ok(handler) => handler,
-        Err(why) => return Some(Work::Refused(job, Refusal::NoHandler(why))),
+        Err(Unrouted::Refused(why)) => return Some(Work::Refused(job, Refusal::NoHandler(why))),
+        Err(Unrouted::PassedOver(_)) => return Some(Work::PassedOver(job)),
+        Err(Unrouted::Ignored) => return Some(Work::NotDue(job)),
     };
     let id = match job.id(handler.spec.id) {
         Ok(id) => id,

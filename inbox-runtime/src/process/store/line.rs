@@ -27,7 +27,8 @@ pub(super) struct Place<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Place<Db> {
     pub(super) fn of(job: &Job<Db>) -> Result<Self, Refusal> {
-        let handler = job.handler.clone().map_err(Refusal::NoHandler)?;
+        let handler = job.handler.clone();
+        let handler = handler.map_err(|_| Refusal::NoHandler("no handler stores it".to_owned()))?;
         let id = job.id(handler.spec.id).map_err(Refusal::NoId)?;
         let key = job.route.ordering_key(&job.envelope, &handler);
         if let (Some(by), None) = (handler.spec.order_by, &key) {

@@ -37,6 +37,11 @@ pub(crate) fn record<Db: InboxDatabase>(
     if let Ok(Finished::Processed | Finished::Stored) = outcome {
         end_pause(job);
     }
+    if outcome == Ok(Finished::Processed)
+        && let Some(subscriber) = handler.and_then(|handler| handler.subscriber.as_ref())
+    {
+        subscriber.note_processed(&job.route.source, &job.envelope);
+    }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),
         message_id = id.map_or("", MessageId::as_str),

@@ -78,7 +78,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             .or_insert_with_key(|source| {
                 Arc::new(Route {
                     source: source.clone(),
-                    ..self.any_source.with(self.any_source.capabilities.clone())
+                    ..self.any_source.clone()
                 })
             });
         let token = leases.add(lane, Arc::clone(&row));

@@ -96,8 +96,9 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     #[must_use]
     pub fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
         let route = self.process.route(self.source.as_deref(), message);
-        let mut consumers =
-            Vec::from_iter(route.takers(message).map(|handler| handler.spec.consumer));
+        let type_name = message.type_name();
+        let takers = route.takers(type_name.as_deref());
+        let mut consumers = Vec::from_iter(takers.map(|handler| handler.spec.consumer));
         consumers.sort_unstable();
         consumers
     }

@@ -68,8 +68,10 @@ impl<Db: InboxDatabase> Process<Db> {
             };
             // The test says when it is time for what waits, and for the outbox.
             (inbox.poller, inbox.relay) = (None, None);
-            let routes = inbox.receivers.iter().map(|receiver| &receiver.route);
-            let routes = routes.map(|route| route.with(route.capabilities.clone()));
+            let routes = inbox
+                .receivers
+                .iter()
+                .map(|receiver| receiver.route.clone());
             drop(started.send(Ok((Arc::clone(&inbox.cx), Vec::from_iter(routes)))));
             inbox.run_until(std::future::pending()).await;
         };
@@ -121,7 +123,10 @@ impl<Db: InboxDatabase> Process<Db> {
         let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
         let fits = |route: &&Route<Db>| match source {
             Some(source) => route.source == source,
-            None => route.takers(message).next().is_some(),
+            None => route
+                .takers(message.type_name().as_deref())
+                .next()
+                .is_some(),
         };
         match (
             &*Vec::from_iter(all.iter().copied().filter(fits)),
@@ -188,7 +193,8 @@ impl<Db: InboxDatabase> Process<Db> {
         let refused = |failure: sqlx::Result<Option<String>>| {
             or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
         };
-        for handler in route.takers(message).chain(&route.near_misses(message)) {
+        let type_name = message.type_name();
+        for handler in route.takers(type_name.as_deref()) {
             let Ok(id) = route.id_of(message, handler.spec.id) else {
                 outcomes.push(refused(
                     rows.last_dead_letter(DeadLetterReason::InvalidId).await,
@@ -207,9 +213,7 @@ impl<Db: InboxDatabase> Process<Db> {
                 (None, false, None) => Outcome::Waiting,
             });
         }
-        let is_ignored = message
-            .type_name()
-            .is_some_and(|name| route.ignored.contains(&*name));
+        let is_ignored = type_name.is_some_and(|name| route.ignored.contains(&*name));
         if outcomes.is_empty() && !is_ignored {
             outcomes.push(refused(
                 rows.last_dead_letter(DeadLetterReason::UnknownType).await,

@@ -9,3 +9,4 @@ mod errors;
 mod failure_policy;
 mod parking;
 mod partners;
+mod passed_over;

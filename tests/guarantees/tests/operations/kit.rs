@@ -231,31 +231,6 @@ async fn misspelt(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<
     Ok(())
 }
 
-#[tokio::test]
-async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_ignored() {
-    for ignored in [None, Some("OrderPlaced")] {
-        let sandbox = sqlx::Postgres::fresh(2).await;
-        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
-            inbox
-                .register(postgres::inline::handler())
-                .register(misspelt::handler())
-                .ignore(ignored)
-        })
-        .await;
-        match (inbox.deliver(order("m-1")).await, ignored) {
-            (Outcome::DeadLetter(why), None) => assert!(
-                why.contains("takes `OrderPlcaed`; if that is a typo"),
-                "{why}"
-            ),
-            (outcome, _) => assert!(
-                outcome == Outcome::Processed && ignored.is_some(),
-                "{outcome:?}"
-            ),
-        }
-        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
-    }
-}
-
 #[inbox_handler(consumer = "stock", on = "OrderPacked")]
 async fn packed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
     Ok(())
@@ -292,8 +267,8 @@ async fn misnamed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<
 }
 
 #[tokio::test]
-async fn a_consumer_that_takes_nothing_is_named_once() {
-    let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
+async fn a_wrong_type_shows_in_the_consumers_of_a_message() {
+    let sandbox = sqlx::Postgres::fresh(2).await;
     let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox
             .register(postgres::inline::handler())
@@ -301,16 +276,6 @@ async fn a_consumer_that_takes_nothing_is_named_once() {
     })
     .await;
     assert_eq!(inbox.consumers_of(&order("m-1")), ["billing"]);
-    inbox
-        .deliver_all((0..20).map(|n| order(&format!("m-{n}"))))
-        .await;
-    let log = log.text();
-    assert_eq!(log.matches("passes over").count(), 1, "{log}");
-    assert!(
-        log.contains("`mail` passes over messages of type `OrderPlaced`")
-            && log.contains("takes `Purchase`"),
-        "{log}"
-    );
 }
 
 #[inbox_handler(consumer = "ledger", order_by = "payload:/acount")]

@@ -309,7 +309,7 @@ on_each_database! {
         };
         let refused = builder().build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays", "inbox_outbox", "inbox_steps", "inbox_reports"] {
+        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_replays", "inbox_outbox", "inbox_steps", "inbox_reports", "inbox_passed_over"] {
             assert_reported(&refused, &[table, "do not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());
@@ -350,7 +350,7 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 9);
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 10);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -374,8 +374,8 @@ on_each_database! {
         first.run(&sandbox.pool).await.unwrap();
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
-        let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 10 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 19);
+        let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
+        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 110);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
     }
 
@@ -635,7 +635,7 @@ mod mysql_only {
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations WHERE success";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 9);
+        assert_eq!(MySql::number(&sandbox.pool, done).await, 10);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }

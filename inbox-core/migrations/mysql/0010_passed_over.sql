@@ -1,0 +1,13 @@
+-- One row per message that a consumer has passed over while one of its subscriptions was new, in case that is a mistake.
+-- `version` is a hash of all its subscriptions at that time.
+CREATE TABLE IF NOT EXISTS inbox_passed_over (
+    id            BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    consumer_name VARBINARY(255) NOT NULL,
+    version       VARBINARY(32) NOT NULL,
+    source        TEXT NOT NULL,
+    message_type  TEXT,
+    headers       LONGTEXT NOT NULL,
+    payload       LONGBLOB NOT NULL,
+    kept_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    KEY inbox_passed_over_kept_at (kept_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
