@@ -174,7 +174,11 @@ pub(crate) fn chain<'a>(
 #[must_use]
 pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
-    for part in chain(error).map(ToString::to_string) {
+    let source_line = chain(error).find_map(with_source_line);
+    for mut part in chain(error).map(ToString::to_string) {
+        if let Some((with, without)) = &source_line {
+            part = part.replace(with, without);
+        }
         // Wrappers often repeat their cause's text.
         if !text.contains(&part) {
             if !text.is_empty() {
@@ -184,6 +188,14 @@ pub fn with_causes(error: &(dyn Error + 'static)) -> String {
         }
     }
     text
+}
+
+/// sqlx adds a line of PostgreSQL's own source to its message, which people look for in their SQL. Returns both texts.
+fn with_source_line<'a>(error: &'a (dyn Error + 'static)) -> Option<(String, &'a str)> {
+    let error = error.downcast_ref::<sqlx::Error>()?.as_database_error()?;
+    let (text, message) = (error.to_string(), error.message());
+    let has_line = text.strip_prefix(message)?.starts_with(" at line ");
+    has_line.then_some((text, message))
 }
 
 /// Makes `Debug` of an error its text and its causes, for that is what `main` and `unwrap` print.

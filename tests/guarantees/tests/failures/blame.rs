@@ -40,6 +40,14 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
 }
 
 #[tokio::test]
+async fn a_failure_names_no_line_of_the_source_of_postgres() {
+    let sandbox = Postgres::fresh(1).await;
+    let failed = sqlx::raw_sql("TABLE nowhere").execute(&sandbox.pool).await;
+    let text = inbox_core::FailureText::of_error(&failed.unwrap_err());
+    assert!(text.as_str().ends_with("does not exist"), "{text:?}");
+}
+
+#[tokio::test]
 async fn errors_are_sorted_by_whose_fault_they_are_on_postgres() {
     let tables = "CREATE SEQUENCE two MAXVALUE 2; CREATE TABLE parted (n int) PARTITION BY RANGE (n); \
         CREATE TABLE guarded (n int); ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;";
