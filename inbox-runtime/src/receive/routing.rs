@@ -108,7 +108,7 @@ fn without_handler<Db: InboxDatabase>(
         None => match envelope.body() {
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; let the producer set the \
-                 type, or leave `on` off a handler",
+                 type (the guide's chapter on producers says where), or leave `on` off a handler",
                 types_taken(route, consumer)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),

@@ -198,7 +198,7 @@ impl Overview {
         let others = [
             (
                 self.running().next().is_none(),
-                "no inbox is running on these tables",
+                "no inbox is running on these tables, or it has started within the last 5 s",
             ),
             (
                 unfinished.dead_letters > 0,

@@ -91,7 +91,10 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     )
     .await?;
     commit_without_claim(worker, session, member.key(handler)).await?;
-    tracing::warn!("an open dead letter holds the message id");
+    tracing::warn!(
+        "an open dead letter holds the message id, so a copy does not run; replay the dead letter, which \
+         `inbox dead-letters list --message-id ..` finds"
+    );
     Ok(Finished::DeadLetter)
 }
 

@@ -6,7 +6,7 @@ use inbox_core::{DeadLetterReason, ErrorClass, FoundClaim, InboxDatabase, Peer};
 
 use super::park::wait;
 use super::{attempt, client, dead_letter, doubt, pause, witness};
-use crate::model::{Job, Outcome, Registered, Retry};
+use crate::model::{Job, Outcome, Registered, Retry, place};
 use crate::process::worker::{Failure, FailureKind, Group, Member, Worker};
 use crate::wait::backoff::{self, LASTING};
 
@@ -101,7 +101,11 @@ async fn judge<Db: InboxDatabase>(
             if job.receipt.waited().is_none() {
                 job.note_refusal();
             }
-            monitor.report_fault("the schema or the privileges do not fit the handler", text);
+            let what = format!(
+                "the schema or the privileges do not fit the handler {}",
+                place(&handler.spec)
+            );
+            monitor.report_fault(&what, text);
             backoff
         }
         (_, FailureKind::Infrastructure) => {
