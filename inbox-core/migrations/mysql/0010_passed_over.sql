@@ -1,9 +1,9 @@
 -- One row per message that a consumer has passed over while one of its subscriptions was new, in case that is a mistake.
--- `version` is a hash of all its subscriptions at that time.
+-- `kept_for` lists those subscriptions, as JSON.
 CREATE TABLE IF NOT EXISTS inbox_passed_over (
     id            BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     consumer_name VARBINARY(255) NOT NULL,
-    version       VARBINARY(32) NOT NULL,
+    kept_for      LONGTEXT NOT NULL,
     source        TEXT NOT NULL,
     message_type  TEXT,
     headers       LONGTEXT NOT NULL,

@@ -1,9 +1,9 @@
 -- One row per message that a consumer has passed over while one of its subscriptions was new, in case that is a mistake.
--- `version` is a hash of all its subscriptions at that time.
+-- `kept_for` lists those subscriptions, as JSON.
 CREATE TABLE inbox_passed_over (
     id            bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer_name text COLLATE "C" NOT NULL,
-    version       text COLLATE "C" NOT NULL,
+    kept_for      text NOT NULL,
     source        text NOT NULL,
     message_type  text,
     headers       text NOT NULL,

@@ -1,9 +1,9 @@
 -- One row per message that a consumer has passed over while one of its subscriptions was new, in case that is a mistake.
--- `version` is a hash of all its subscriptions at that time.
+-- `kept_for` lists those subscriptions, as JSON.
 CREATE TABLE inbox_passed_over (
     id            INTEGER PRIMARY KEY AUTOINCREMENT,
     consumer_name TEXT NOT NULL,
-    version       TEXT NOT NULL,
+    kept_for      TEXT NOT NULL,
     source        TEXT NOT NULL,
     message_type  TEXT,
     headers       TEXT NOT NULL,

@@ -3,20 +3,20 @@
 use std::fmt;
 
 use super::claim::storable;
-use super::dialect::Dialect;
-use super::driver::{Query, Row};
+use super::dialect::{Dialect, has_id, list};
+use super::driver::{Query, Row, changed};
 use crate::message::Envelope;
 
 /// The columns that [`Passed::read`] expects.
-const PASSED: &str = "consumer_name, version, source, message_type";
+const PASSED: &str = "consumer_name, kept_for, source, message_type";
 
 /// Who has passed over what.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Passed {
     /// The consumer.
     pub consumer: String,
-    /// Tells apart the sets of subscriptions that it has had; at most 32 bytes.
-    pub version: String,
+    /// Those of its subscriptions that may have been meant to take the message.
+    pub kept_for: String,
     /// The source that delivered the message.
     pub source: String,
     /// Its type.
@@ -27,7 +27,7 @@ impl Passed {
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             consumer: row.text(0)?,
-            version: row.text(1)?,
+            kept_for: row.text(1)?,
             source: row.text(2)?,
             message_type: row.optional_text(3)?,
         })
@@ -47,27 +47,37 @@ impl<'c, Db: Dialect> PassedOverRows<'c, Db> {
         Self { conn, table }
     }
 
-    /// Keeps a message. Another delivery of it makes another row.
-    pub async fn keep(
-        &mut self,
-        consumer: &str,
-        version: &str,
-        source: &str,
-        envelope: &Envelope,
-    ) -> sqlx::Result<()> {
-        Query::<Db>::new(format!(
-            "INSERT INTO {} ({PASSED}, headers, payload) VALUES ($1, $2, $3, $4, $5, $6)",
-            self.table
-        ))
-        .id(consumer)
-        .id(version)
-        .text(source)
-        .text(envelope.type_name().map(storable).as_deref())
-        .text(envelope.to_document().as_str())
-        .bytes(&envelope.payload)
-        .execute(self.conn)
-        .await
-        .map(drop)
+    /// Keeps messages, in their order. Another delivery of one makes another row.
+    pub async fn keep(&mut self, messages: &[(&Passed, &Envelope)]) -> sqlx::Result<()> {
+        const BOUND: usize = 6;
+        let values = |n| {
+            format!(
+                "({})",
+                list(1..=BOUND, |column| format!("${}", n * BOUND + column))
+            )
+        };
+        let mut insert = Query::<Db>::new(format!(
+            "INSERT INTO {} ({PASSED}, headers, payload) VALUES {}",
+            self.table,
+            list(0..messages.len(), values)
+        ));
+        let texts = Vec::from_iter(messages.iter().map(|(passed, envelope)| {
+            let message_type = passed
+                .message_type
+                .as_deref()
+                .map(|name| storable(name.into()));
+            (message_type, envelope.to_document())
+        }));
+        for ((passed, envelope), (message_type, headers)) in messages.iter().zip(&texts) {
+            insert = insert
+                .id(&*passed.consumer)
+                .text(&*passed.kept_for)
+                .text(&*passed.source)
+                .text(message_type.as_deref())
+                .text(headers.as_str())
+                .bytes(&envelope.payload);
+        }
+        insert.uncached().execute(self.conn).await.map(drop)
     }
 
     /// How many rows there are of each kind. It reads them all: those who keep them limit their number.
@@ -112,20 +122,14 @@ impl<'c, Db: Dialect> PassedOverRows<'c, Db> {
         Ok(Some(envelope.unwrap_or_else(|_| Envelope::new(payload))))
     }
 
-    /// Deletes a row, and returns whether it was there.
-    pub async fn remove(&mut self, row: i64) -> sqlx::Result<bool> {
-        let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
-        Ok(delete.integer(row).execute(self.conn).await? > 0)
-    }
-
-    /// Deletes what one version of a consumer has kept.
-    pub async fn remove_all(&mut self, consumer: &str, version: &str) -> sqlx::Result<()> {
-        let delete = Query::<Db>::new(format!(
-            "DELETE FROM {} WHERE consumer_name = $1 AND version = $2",
-            self.table
-        ));
-        let delete = delete.id(consumer).id(version).uncached();
-        delete.execute(self.conn).await.map(drop)
+    /// Deletes rows, and returns whether any was there.
+    pub async fn remove(&mut self, rows: &[i64]) -> sqlx::Result<bool> {
+        let delete = format!(
+            "DELETE FROM {} WHERE {}",
+            self.table,
+            has_id(rows.iter().copied())
+        );
+        Ok(changed::<Db>(self.conn, delete).await? > 0)
     }
 }
 

@@ -28,7 +28,7 @@ pub enum DeadLetterReason {
     NoOrderingKey,
     /// What its handler's `not_before` names is no time. A replay runs it at once.
     InvalidTime,
-    /// An earlier version of its consumer passed it over, and this one takes it: its `on` or `from` was wrong.
+    /// Another version of its consumer passed it over, and this one takes it: its `on` or `from` was wrong.
     Missed,
 }
 

@@ -132,7 +132,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
         });
     let review = (!cx.subscribers.is_empty()).then(|| {
         let routes = receivers.iter().map(|receiver| receiver.route.clone());
-        Review::new(Arc::clone(&cx), routes.collect(), news)
+        Review::new(
+            Arc::clone(&cx),
+            routes.collect(),
+            config.distinct_types,
+            news,
+        )
     });
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),
@@ -153,7 +158,8 @@ fn subscribers<Db: InboxDatabase>(config: &Config<Db>, news: &Arc<Notify>) -> Ve
     if consumers.len() < 2 || most == 0 {
         return Vec::new();
     }
-    let subscriber = |name| Subscriber::new(name, config.specs(), most.into(), Arc::clone(news));
+    let specs = Vec::from_iter(config.specs());
+    let subscriber = |name| Subscriber::new(name, &specs, most.into(), Arc::clone(news));
     consumers
         .into_iter()
         .map(subscriber)

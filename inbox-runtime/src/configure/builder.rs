@@ -112,6 +112,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// Without it the start is refused if two consumers of a source name types that differ by up to two letters, or of which
     /// one is part of the other: with a typo in `on`, one consumer would miss what is acked for the other.
+    /// It also ends the alarm about a consumer that has changed from one of them to another, which is not sent yet.
     pub fn distinct_types<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         let types = types.into_iter().map(Into::into).collect();
         self.config.distinct_types.push(types);
@@ -319,12 +320,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How many messages are kept that a consumer passes over while one of its subscriptions is new (default 100,000 for each
-    /// consumer; 0: none). So a wrong `on` or `from` [loses nothing](crate::guide::failures#a-wrong-on-or-from).
+    /// How many messages are kept for a new subscription (default 100,000; 0: none), so that what a [wrong `on` or
+    /// `from`](crate::guide::failures#a-wrong-on-or-from) has missed can be replayed.
     ///
-    /// A subscription is one type from one source, and is new until it has processed a message, in any process. Until then
-    /// each message that only other consumers take costs a row with its payload. The rows are deleted when no subscription
-    /// is new any more, and else after the [retention](Self::retention).
+    /// A subscription is one type from one source. On a source with other consumers it is new until it has processed a
+    /// message, in any process. Until then each message that its consumer passes over costs a row with the payload. The rows go
+    /// with that first message, or else after the [retention](Self::retention). Processes compare their counts once a minute,
+    /// so several can exceed the limit.
     pub const fn keep_passed_over(mut self, messages: u32) -> Self {
         self.config.settings.keep_passed_over = messages;
         self

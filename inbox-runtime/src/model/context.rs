@@ -17,6 +17,8 @@ use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::observe::{Clock, Monitor, StepHook, Traces};
 use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
 
+const POOL_WAIT: Duration = Duration::from_millis(250);
+
 /// What is processed exactly once.
 pub(crate) type Identity = (ConsumerName, MessageId);
 
@@ -102,6 +104,22 @@ impl<Db: InboxDatabase> Context<Db> {
             Some(1) => Some(self.exclusive_among(Mode::Inline).exclusive().await),
             _ => None,
         }
+    }
+
+    /// The [turn to write](Self::turn_to_write) and a connection, for work that can wait. While it has the turn the worker
+    /// stands still, so that is not kept for a pool that is busy.
+    pub(crate) async fn turn_with<T>(
+        &self,
+        connecting: impl Future<Output = sqlx::Result<T>>,
+    ) -> sqlx::Result<(Option<Permit>, T)> {
+        let turn = self.turn_to_write().await;
+        let limit = if turn.is_some() {
+            POOL_WAIT
+        } else {
+            Duration::MAX
+        };
+        let connected = tokio::time::timeout(limit, connecting).await;
+        Ok((turn, connected.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 
     /// Waits for `future`; `None` when the shutdown comes first.

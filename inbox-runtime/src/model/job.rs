@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Peer, Reply};
+use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Passed, Peer, Reply};
 
 use super::attempts::FEW_ATTEMPTS;
 use super::handler::Registered;
 use super::outcome::{Outcome, Retry};
 use super::receipt::{Receipt, Stored};
 use super::route::Route;
-use super::subscriber::Subscriber;
 use crate::observe::{Counters, Refusals};
 use crate::wait::{Ordered, OrderingKey, backoff};
 
@@ -53,8 +52,8 @@ pub(crate) enum Unrouted {
     Ignored,
     /// A dead letter, for this reason.
     Refused(String),
-    /// Others take it. It is kept for this consumer, in case it should have too.
-    PassedOver(Arc<Subscriber>),
+    /// Others take it. It is kept for a consumer that does not, in case it should.
+    PassedOver(Box<Passed>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,11 +76,14 @@ impl<Db: InboxDatabase> Job<Db> {
                 Err(Unrouted::Ignored) => Status::Finished,
                 _ => Status::Open,
             },
-            ordering_key: handler
-                .as_ref()
-                .ok()
-                .and_then(|handler| route.ordering_key(&envelope, handler))
-                .map(|key| OrderingKey::of(&key)),
+            ordering_key: match &handler {
+                Ok(handler) => route
+                    .ordering_key(&envelope, handler)
+                    .map(|key| OrderingKey::of(&key)),
+                // One worker writes them, so their rows are in the order of arrival.
+                Err(Unrouted::PassedOver(_)) => Some(OrderingKey::of("")),
+                Err(_) => None,
+            },
             group_limit: runs_alone.then_some(1),
             failing_since: receipt
                 .waited()

@@ -8,14 +8,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use inbox_core::{Envelope, HandlerSpec, PayloadHash};
+use inbox_core::{Envelope, HandlerSpec, Passed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+
+use super::handler::listens_to;
 
 /// One name of a handler's `from` with one of its `on`. `None` stands for any.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Subscription {
     source: Option<String>,
+    #[serde(rename = "type")]
     pub(crate) message_type: Option<String>,
 }
 
@@ -31,6 +34,11 @@ impl Subscription {
                 message_type,
             })
         })
+    }
+
+    /// Those for which a message was kept; none if somebody has changed its row.
+    pub(crate) fn behind(passed: &Passed) -> Vec<Self> {
+        serde_json::from_str(&passed.kept_for).unwrap_or_default()
     }
 
     pub(crate) fn takes(&self, source: &str, message_type: Option<&str>) -> bool {
@@ -66,110 +74,114 @@ impl fmt::Display for Subscription {
 
 pub(crate) struct Subscriber {
     pub(crate) consumer: &'static str,
-    /// A hash of its subscriptions.
-    pub(crate) version: String,
-    subscriptions: Vec<Entry>,
-    /// How many messages this version has kept, as far as this process knows, and how many it may.
-    kept: AtomicU64,
+    subscriptions: Vec<Subscribed>,
+    /// How many messages are kept for one subscription.
     pub(crate) most: u64,
     /// Wakes the review.
     news: Arc<Notify>,
 }
 
-struct Entry {
-    subscription: Subscription,
-    handler: HandlerSpec,
+pub(crate) struct Subscribed {
+    pub(crate) subscription: Subscription,
+    pub(crate) handler: HandlerSpec,
     is_new: AtomicBool,
+    /// How many messages are kept for it, as far as this process knows.
+    pub(crate) kept: AtomicU64,
 }
 
 impl Subscriber {
-    /// All its subscriptions are new until the database says otherwise.
+    /// `specs` are those of all consumers. Subscriptions are new until the database says otherwise.
     pub(crate) fn new(
         consumer: &'static str,
-        specs: impl Iterator<Item = HandlerSpec>,
+        specs: &[HandlerSpec],
         most: u64,
         news: Arc<Notify>,
     ) -> Self {
+        let (own, others): (Vec<HandlerSpec>, Vec<_>) =
+            specs.iter().partition(|spec| spec.consumer == consumer);
+        // A source that nobody else listens to was added for this consumer, and what it does not take is a dead letter.
+        let is_shared = |source: &str| others.iter().any(|spec| listens_to(spec, source));
         let mut subscriptions = Vec::new();
-        for handler in specs.filter(|spec| spec.consumer == consumer) {
-            subscriptions.extend(Subscription::all_of(&handler).map(|subscription| Entry {
-                subscription,
-                handler,
-                is_new: true.into(),
-            }));
+        for handler in own {
+            subscriptions.extend(
+                Subscription::all_of(&handler).map(|subscription| Subscribed {
+                    is_new: subscription.source.as_deref().is_none_or(is_shared).into(),
+                    subscription,
+                    handler,
+                    kept: 0.into(),
+                }),
+            );
         }
-        let names = BTreeSet::from_iter(
-            subscriptions
-                .iter()
-                .map(|entry| entry.subscription.to_string()),
-        );
-        let hash = PayloadHash::of(String::from_iter(names).as_bytes());
-        let digits = hash.as_bytes().iter().rev().take(8);
         Self {
             consumer,
-            version: digits.map(|byte| format!("{byte:02x}")).collect(),
             subscriptions,
-            kept: 0.into(),
             most,
             news,
         }
     }
 
-    /// Whether a message that the consumer does not take is kept. If so, it is counted.
-    pub(crate) fn keeps(&self, source: &str, message_type: Option<&str>) -> bool {
-        let mut new = self.new_subscriptions();
-        if !new.any(|(subscription, _)| subscription.nearly_takes(source, message_type)) {
-            return false;
+    /// What is kept of a message that the consumer does not take. It counts as kept.
+    pub(crate) fn passes_over(&self, source: &str, message_type: Option<&str>) -> Option<Passed> {
+        let mut kept_for = Vec::new();
+        for new in self
+            .new_ones()
+            .filter(|new| new.subscription.nearly_takes(source, message_type))
+        {
+            let count = new.kept.fetch_add(1, Relaxed) + 1;
+            if count == 1 || count == self.most {
+                self.news.notify_one();
+            }
+            kept_for.extend((count <= self.most).then_some(&new.subscription));
         }
-        let before = self.kept.fetch_add(1, Relaxed);
-        if before == 0 || before + 1 == self.most {
-            self.news.notify_one();
-        }
-        before < self.most
-    }
-
-    pub(crate) fn note_kept(&self, rows: u64) {
-        self.kept.store(rows, Relaxed);
+        kept_for.first()?;
+        Some(Passed {
+            consumer: self.consumer.to_owned(),
+            kept_for: serde_json::to_string(&kept_for).ok()?,
+            source: source.to_owned(),
+            message_type: message_type.map(str::to_owned),
+        })
     }
 
     /// Only a success counts: a wrong name may bring messages too, and those fail.
     pub(crate) fn note_processed(&self, source: &str, envelope: &Envelope) {
-        for entry in self.new_entries() {
-            if entry
+        for new in self.new_ones() {
+            if new
                 .subscription
                 .takes(source, envelope.type_name().as_deref())
             {
-                entry.is_new.store(false, Relaxed);
+                new.is_new.store(false, Relaxed);
                 self.news.notify_one();
             }
         }
     }
 
-    /// Learns which subscriptions have processed a message anywhere, and returns those that have by now.
-    ///
-    /// Former ones stay among them while one is new, which may be their misspelling.
-    pub(crate) fn share(&self, proven: &BTreeSet<Subscription>) -> BTreeSet<Subscription> {
-        let mut all = BTreeSet::new();
-        for entry in &self.subscriptions {
-            if proven.contains(&entry.subscription) || !entry.is_new.load(Relaxed) {
-                entry.is_new.store(false, Relaxed);
-                all.insert(entry.subscription.clone());
-            } else {
-                all.extend(proven.iter().cloned());
-            }
-        }
-        all
+    /// These have processed a message in another process, or before the start.
+    pub(crate) fn note_proven(&self, proven: &BTreeSet<Subscription>) {
+        let known = self
+            .new_ones()
+            .filter(|new| proven.contains(&new.subscription));
+        known.for_each(|known| known.is_new.store(false, Relaxed));
     }
 
-    pub(crate) fn new_subscriptions(&self) -> impl Iterator<Item = (&Subscription, &HandlerSpec)> {
-        self.new_entries()
-            .map(|entry| (&entry.subscription, &entry.handler))
-    }
-
-    fn new_entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn new_ones(&self) -> impl Iterator<Item = &Subscribed> {
         self.subscriptions
             .iter()
-            .filter(|entry| entry.is_new.load(Relaxed))
+            .filter(|one| one.is_new.load(Relaxed))
+    }
+
+    /// Its subscriptions that are not new.
+    pub(crate) fn proven(&self) -> BTreeSet<Subscription> {
+        let proven = self
+            .subscriptions
+            .iter()
+            .filter(|one| !one.is_new.load(Relaxed));
+        proven.map(|one| one.subscription.clone()).collect()
+    }
+
+    pub(crate) fn has(&self, subscription: &Subscription) -> bool {
+        self.subscriptions
+            .iter()
+            .any(|one| one.subscription == *subscription)
     }
 }
 
@@ -177,30 +189,31 @@ impl Subscriber {
 mod tests {
     use super::*;
 
-    fn subscriber(specs: &[HandlerSpec]) -> Subscriber {
-        Subscriber::new("ledger", specs.iter().copied(), 3, Arc::default())
-    }
-
     const LEDGER: HandlerSpec = HandlerSpec::new("ledger", "book");
+    const AUDIT: HandlerSpec = HandlerSpec::new("audit", "note");
 
-    #[test]
-    fn what_differs_in_one_name_is_kept_until_each_subscription_has_had_a_message() {
-        let ledger = subscriber(&[LEDGER.on(&["Paid", "Refunded"]).from(&["eu"])]);
-        assert!(ledger.keeps("eu", Some("Shipped")) && ledger.keeps("us", Some("Paid")));
-        assert!(!ledger.keeps("us", Some("Shipped")));
-        ledger.note_processed("eu", &Envelope::new("").message_type("Paid"));
-        assert!(!ledger.keeps("us", Some("Paid")) && ledger.keeps("eu", None));
-        assert!(!ledger.keeps("eu", None), "three is the limit");
-        ledger.note_kept(0);
-        ledger.note_processed("eu", &Envelope::new("").message_type("Refunded"));
-        assert!(!ledger.keeps("eu", None));
+    fn kept_for(ledger: &Subscriber, source: &str, name: &str) -> Vec<String> {
+        let passed = ledger.passes_over(source, Some(name));
+        let all = passed.iter().flat_map(Subscription::behind);
+        all.filter_map(|one| one.message_type).collect()
     }
 
     #[test]
-    fn the_version_is_that_of_the_subscriptions_however_they_are_written() {
-        let version = |specs: &[HandlerSpec]| subscriber(specs).version;
-        let both = version(&[LEDGER.on(&["A", "B"])]);
-        assert_eq!(both, version(&[LEDGER.on(&["B"]), LEDGER.on(&["A"])]));
-        assert_ne!(both, version(&[LEDGER.on(&["A", "B"]).from(&["eu"])]));
+    fn what_differs_in_one_name_is_kept_for_each_new_subscription_up_to_its_limit() {
+        let specs = [LEDGER.on(&["Paid", "Refunded"]).from(&["eu"]), AUDIT];
+        let ledger = Subscriber::new("ledger", &specs, 2, Arc::default());
+        assert_eq!(kept_for(&ledger, "us", "Shipped"), [""; 0]);
+        assert_eq!(kept_for(&ledger, "us", "Paid"), ["Paid"]);
+        assert_eq!(kept_for(&ledger, "eu", "Shipped"), ["Paid", "Refunded"]);
+        assert_eq!(kept_for(&ledger, "us", "Paid"), [""; 0], "two is the limit");
+        ledger.note_processed("eu", &Envelope::new("").message_type("Refunded"));
+        assert_eq!(ledger.passes_over("eu", None), None);
+    }
+
+    #[test]
+    fn nothing_is_kept_for_the_only_consumer_of_a_source() {
+        let specs = [LEDGER.from(&["monthly"]), AUDIT.from(&["orders"])];
+        let ledger = Subscriber::new("ledger", &specs, 2, Arc::default());
+        assert_eq!(ledger.passes_over("orders", Some("Paid")), None);
     }
 }

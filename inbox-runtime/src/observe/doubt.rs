@@ -1,7 +1,7 @@
 //! A consumer that may be missing messages.
 
 /// What is said of a consumer that passes over messages while one of its subscriptions has had none.
-#[derive(Debug, Clone)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Doubt {
     pub(crate) text: String,
     /// Whether there is a sign of a mistake. Without one, its type may just be rare.

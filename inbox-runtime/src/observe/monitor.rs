@@ -125,7 +125,7 @@ impl Monitor {
             is_outbox_stuck: self
                 .relay()
                 .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
-            likely_misses: self.doubts(true),
+            likely_misses: self.doubts(|doubt| doubt.is_likely),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
@@ -172,14 +172,22 @@ impl Monitor {
         *lock(&self.0.fault) = Some((Instant::now(), format!("{what}: {error}")));
     }
 
+    /// Shows these in place of the last ones, and logs those that are new.
     pub(crate) fn show_doubts(&self, doubts: Vec<Doubt>) {
-        *lock(&self.0.doubts) = doubts;
+        let mut shown = lock(&self.0.doubts);
+        let new = doubts.iter().filter(|doubt| !shown.contains(doubt));
+        new.for_each(Doubt::log);
+        *shown = doubts;
     }
 
-    /// What is said of the consumers that are likely to miss messages, or else of those that only may.
-    pub(crate) fn doubts(&self, are_likely: bool) -> Vec<String> {
+    /// What is said of the consumers that may be missing messages, with no sign that they are.
+    pub(crate) fn mere_doubts(&self) -> Vec<String> {
+        self.doubts(|doubt| !doubt.is_likely)
+    }
+
+    fn doubts(&self, is_meant: fn(&&Doubt) -> bool) -> Vec<String> {
         let doubts = lock(&self.0.doubts);
-        let meant = doubts.iter().filter(|doubt| doubt.is_likely == are_likely);
+        let meant = doubts.iter().filter(is_meant);
         meant.map(|doubt| doubt.text.clone()).collect()
     }
 }

@@ -9,12 +9,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Access, Plain};
+use super::access::Access;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::limited;
 use crate::model::{Context, LONGEST_RETENTION};
 use crate::observe::{Condition, Counts, show_survey};
-use crate::wait::Permit;
 
 /// How long a minute's figures are kept.
 const HISTORY: Duration = Duration::from_mins(62);
@@ -23,8 +22,6 @@ const HISTORY: Duration = Duration::from_mins(62);
 const REPORTS_PER_SURVEY: u32 = 6;
 
 const REPORT_LIMIT: Duration = Duration::from_secs(60);
-
-const POOL_WAIT: Duration = Duration::from_millis(250);
 
 /// When a survey that never ended is tried again.
 const SURVEY_TURN: Duration = Duration::from_mins(5);
@@ -85,7 +82,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     async fn write_figures(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
         let (cx, access) = (&*self.cx, Access::of(&self.cx));
-        let (_turn, mut conn) = self.writer().await?;
+        let (_turn, mut conn) = cx.turn_with(access.connection()).await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
@@ -110,18 +107,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
         (self.report, self.counts) = (report, counts);
         self.reported_at = Instant::now();
         Ok(())
-    }
-
-    /// While we have the turn the worker stands still, so it is not kept for a pool that is busy.
-    async fn writer(&self) -> sqlx::Result<(Option<Permit>, Plain<Db>)> {
-        let turn = self.cx.turn_to_write().await;
-        let limit = if turn.is_some() {
-            POOL_WAIT
-        } else {
-            REPORT_LIMIT
-        };
-        let conn = tokio::time::timeout(limit, Access::of(&self.cx).connection()).await;
-        Ok((turn, conn.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 
     fn next_report(
@@ -149,7 +134,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
             troubles: health.troubles(),
-            doubts: self.cx.monitor.doubts(false),
+            doubts: self.cx.monitor.mere_doubts(),
             ..report
         }
     }
@@ -161,7 +146,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             access.statements(),
             self.interval * (REPORTS_PER_SURVEY - 1),
         );
-        let (turn, mut conn) = self.writer().await?;
+        let (turn, mut conn) = cx.turn_with(access.connection()).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         let is_ours = rows.take_turn::<Survey>("", SURVEY_TURN).await?;
         let mut survey = rows.all::<Survey>(1).await?.pop().map(|filed| filed.report);

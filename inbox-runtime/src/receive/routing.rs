@@ -90,8 +90,8 @@ fn parts<Db: InboxDatabase>(
                 .iter()
                 .flatten()
                 .any(|handler| handler.spec.consumer == subscriber.consumer);
-            if !takes && subscriber.keeps(&route.source, type_name) {
-                parts.push(Err(Unrouted::PassedOver(Arc::clone(subscriber))));
+            if !takes && let Some(passed) = subscriber.passes_over(&route.source, type_name) {
+                parts.push(Err(Unrouted::PassedOver(Box::new(passed))));
             }
         }
     }

@@ -219,7 +219,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         columns: vec![
             ("id", Integer(8), WithSerial),
             ("consumer_name", CONSUMER, Always),
-            ("version", Id(32), Always),
+            ("kept_for", HEADERS, Always),
             ("source", NAME, Always),
             ("message_type", NOTE, Sometimes),
             ("headers", HEADERS, Always),

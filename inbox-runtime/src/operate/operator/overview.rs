@@ -146,25 +146,21 @@ impl Overview {
     }
 
     /// What is no trouble, but all that shows of a wrong type, source or queue.
-    pub(crate) fn hints(&self) -> Vec<String> {
+    pub(crate) fn hints(&self) -> BTreeSet<String> {
         let reports = || self.running().map(|filed| &filed.report);
-        // They are about the tables, so those of one process will do.
-        let mut doubts = reports().map(|report| &report.doubts);
-        if let Some(doubts) = doubts.find(|doubts| !doubts.is_empty()) {
-            return doubts.clone();
-        }
+        let mut hints = BTreeSet::from_iter(reports().flat_map(|report| report.doubts.clone()));
         let is_quiet = |(name, consumer): &(&String, &Consumer)| {
             !name.is_empty() && consumer.running > 0 && consumer.is_quiet
         };
         let quiet = Vec::from_iter(self.consumers.iter().filter(is_quiet));
         // A source that is down or paused is reason enough.
-        if quiet.is_empty() || reports().any(|report| !report.troubles.is_empty()) {
-            return Vec::new();
+        if !quiet.is_empty() && reports().all(|report| report.troubles.is_empty()) {
+            hints.insert(format!(
+                "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
+                list(quiet.iter().map(|(name, _)| name.as_str()))
+            ));
         }
-        vec![format!(
-            "No message since the start, or for an hour: {}. If there should be some, check the name of the queue.",
-            list(quiet.iter().map(|(name, _)| name.as_str()))
-        )]
+        hints
     }
 
     fn running(&self) -> impl Iterator<Item = &Filed<ProcessReport>> {

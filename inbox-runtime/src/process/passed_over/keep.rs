@@ -1,15 +1,16 @@
 //! Writes the messages that were passed over. Their deliveries are acked after that, so a crash costs a row too many.
 
-use inbox_core::InboxDatabase;
+use inbox_core::{Envelope, InboxDatabase, Passed};
 
-use crate::model::{Finished, Job, Retry, Status, Unrouted};
-use crate::process::worker::{Jobs, Worker, statement, storing};
+use crate::model::{Finished, Job, Retry, Unrouted};
+use crate::process::worker::{Jobs, Worker, record, storing};
 use crate::wait::Taken;
 
 const KEEPING: &str = "keeping a message that was passed over";
 
-/// How many share a commit.
-const MOST: usize = 64;
+/// How many one insert takes, and how many bytes of several. MySQL limits a statement's size.
+const MOST: usize = 256;
+const MOST_BYTES: usize = 1 << 20;
 
 /// Keeps a message, and those that wait behind it for the same.
 pub(crate) async fn keep<Db: InboxDatabase>(
@@ -17,23 +18,24 @@ pub(crate) async fn keep<Db: InboxDatabase>(
     first: Taken<Job<Db>>,
 ) -> Jobs<Db> {
     let (queue, limit) = (&worker.cx.queue, first.group_limit.unwrap_or(MOST));
+    let mut bytes = first.envelope.payload.len();
     let mut jobs = Jobs::from_buf([first]);
     while jobs.len() < limit
         && let Some(job) = queue.try_take_more(worker.number)
     {
-        let is_passed_over = matches!(job.handler, Err(Unrouted::PassedOver(_)));
-        if !(is_passed_over && job.is_fresh() && job.status == Status::Open) {
+        bytes += job.envelope.payload.len();
+        if passed(&job).is_none() || !job.is_fresh() || bytes > MOST_BYTES {
             queue.put_back(job);
             break;
         }
         jobs.push(job);
     }
     let outcome = match write(worker, &jobs).await {
-        Ok(()) => Ok(Finished::Stored),
+        Ok(()) => Ok(Finished::Kept),
         Err(_) if jobs.len() > 1 => Err(Retry::ALONE),
         Err(retry) => Err(retry),
     };
-    jobs.iter_mut().for_each(|job| job.record(outcome));
+    jobs.iter_mut().for_each(|job| record(job, None, outcome));
     jobs
 }
 
@@ -41,14 +43,16 @@ async fn write<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     jobs: &Jobs<Db>,
 ) -> Result<(), Retry> {
-    let (cx, mut session) = (worker.cx, worker.session().await?);
-    statement(KEEPING, session.begin(&cx.begin)).await?;
-    for job in jobs {
-        if let Err(Unrouted::PassedOver(by)) = &job.handler {
-            let mut rows = session.passed_over();
-            let keeping = rows.keep(by.consumer, &by.version, &job.route.source, &job.envelope);
-            storing(cx, job, KEEPING, keeping).await?;
-        }
-    }
+    let messages = Vec::from_iter(jobs.iter().filter_map(|job| passed(job)));
+    let (cx, _turn) = (worker.cx, worker.cx.turn_to_write().await);
+    let mut session = worker.open_transaction().await?;
+    storing(cx, &jobs[0], KEEPING, session.passed_over().keep(&messages)).await?;
     worker.commit(session).await
+}
+
+fn passed<Db: InboxDatabase>(job: &Job<Db>) -> Option<(&Passed, &Envelope)> {
+    match &job.handler {
+        Err(Unrouted::PassedOver(passed)) => Some((passed, &job.envelope)),
+        _ => None,
+    }
 }

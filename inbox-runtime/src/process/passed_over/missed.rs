@@ -13,17 +13,17 @@ use crate::process::worker::{Worker, statement};
 
 const MOVING: &str = "making a dead letter of a missed message";
 
-const MISSED: &str = "an earlier version of the consumer passed it over, because of its `on` or `from`; replay it if the \
+const MISSED: &str = "another version of the consumer passed it over, because of its `on` or `from`; replay it if the \
     consumer should have had it, else discard it";
 
 /// Removes a row. Returns whether it became a dead letter, which it does unless the consumer has had a copy.
-pub(super) async fn give_up<Db: InboxDatabase>(
+pub(super) async fn make_dead_letter<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     route: &Route<Db>,
     handler: &HandlerSpec,
     row: i64,
 ) -> Result<bool, Retry> {
-    let mut session = begin(worker).await?;
+    let mut session = worker.open_transaction().await?;
     let envelope = statement(MOVING, session.passed_over().read(row)).await?;
     worker.roll_back(session).await;
     let Some(envelope) = envelope else {
@@ -57,17 +57,9 @@ pub(super) async fn give_up<Db: InboxDatabase>(
         return without_claim(worker, row, None).await;
     };
     let is_unknown = matches!(claim, Claimed::Won { kept: None, .. });
-    let is_given_up = replace(&mut session, row, is_unknown.then_some(&letter)).await?;
+    let is_written = replace(&mut session, row, is_unknown.then_some(&letter)).await?;
     commit_without_claim(worker, session, key).await?;
-    Ok(is_given_up)
-}
-
-pub(super) async fn begin<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-) -> Result<Session<Db>, Retry> {
-    let mut session = worker.session().await?;
-    statement("BEGIN", session.begin(&worker.cx.begin)).await?;
-    Ok(session)
+    Ok(is_written)
 }
 
 async fn without_claim<Db: InboxDatabase>(
@@ -75,10 +67,10 @@ async fn without_claim<Db: InboxDatabase>(
     row: i64,
     letter: Option<&DeadLetter<'_>>,
 ) -> Result<bool, Retry> {
-    let mut session = begin(worker).await?;
-    let is_given_up = replace(&mut session, row, letter).await?;
+    let mut session = worker.open_transaction().await?;
+    let is_written = replace(&mut session, row, letter).await?;
     worker.commit(session).await?;
-    Ok(is_given_up)
+    Ok(is_written)
 }
 
 /// Of several processes, the one that deletes the row writes the letter.
@@ -87,7 +79,7 @@ async fn replace<Db: InboxDatabase>(
     row: i64,
     letter: Option<&DeadLetter<'_>>,
 ) -> Result<bool, Retry> {
-    let is_removed = statement(MOVING, session.passed_over().remove(row)).await?;
+    let is_removed = statement(MOVING, session.passed_over().remove(&[row])).await?;
     let Some(letter) = letter.filter(|_| is_removed) else {
         return Ok(false);
     };

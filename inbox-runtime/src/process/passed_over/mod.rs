@@ -1,10 +1,12 @@
-//! Keeps what a consumer passes over while one of its subscriptions is new, so that a wrong `on` or `from` loses nothing.
+//! Keeps what a consumer passes over while one of its subscriptions is new, in case its `on` or `from` is wrong.
 //!
 //! ```text
-//! routing ─► keep ─► inbox_passed_over ─► review ─┬► the subscriptions were right: deleted
-//!                                                 └► they were corrected: missed, a dead letter to replay
+//! routing ─► keep ─► inbox_passed_over ─► review ─┬► the subscription has processed a message: deleted
+//!                                                 ├► it was replaced by one that takes them: missed, a dead letter
+//!                                                 └► it is still new: a doubt, for people
 //! ```
 
+mod doubt;
 mod keep;
 mod missed;
 mod review;

@@ -1,80 +1,81 @@
-//! The task that looks at what is kept: it tells people, deletes what is needless, and finds what was missed.
+//! The task that looks at what is kept: it deletes what is needless, finds what was missed, and tells people of the rest.
 //!
 //! Each look begins from the tables, so it may be dropped or fail at any point. The next does what is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_core::{InboxDatabase, Passed, Report, ReportRows};
+use inbox_core::{InboxDatabase, Passed, PassedOverRows, Report, ReportRows};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::missed::{begin, give_up};
+use super::doubt::{Evidence, doubt};
+use super::missed::make_dead_letter;
 use crate::model::{
-    Context, LONGEST_RETENTION, Registered, Retry, Route, Subscriber, Subscription, is_nearly,
-    list, place,
+    Context, LONGEST_RETENTION, Registered, Retry, Route, Subscriber, Subscription,
 };
 use crate::observe::{Doubt, Event};
+use crate::operate::Access;
 use crate::process::worker::{Worker, statement};
-use crate::wait::Permit;
 
 const LOOKING: &str = "looking at what was passed over";
 
-/// Looks get rarer up to this, while there is no news. They go on, for what an old version keeps during a deploy.
+/// While there is no news, looks get rarer. They go on, for what another version keeps during a deploy.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 
-/// After so many rows the connection goes back to the pool.
-const PAGE: u32 = 200;
-
-/// How many types a sentence names.
-const NAMED: usize = 5;
+/// After so many rows the connection goes back to the pool, and SQLite to the worker.
+const PAGE: u32 = 100;
 
 /// The subscriptions of one consumer that have processed a message. If it is lost, they are new again.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Proven(BTreeSet<Subscription>);
 
 impl Report for Proven {
     const KIND: &'static str = "subscriptions";
 }
 
+/// What becomes of a row.
+enum Fate<'r, Db: InboxDatabase> {
+    Stays,
+    Needless,
+    Missed(&'r Route<Db>, Arc<Registered<Db>>),
+}
+
 pub(crate) struct Review<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     routes: Vec<Route<Db>>,
+    distinct_types: Vec<BTreeSet<String>>,
     news: Arc<Notify>,
-    /// The consumers of which the log has told, and whether they were at their limit.
-    told: BTreeSet<(&'static str, bool)>,
 }
 
 impl<Db: InboxDatabase> Review<Db> {
     pub(crate) const fn new(
         cx: Arc<Context<Db>>,
         routes: Vec<Route<Db>>,
+        distinct_types: Vec<BTreeSet<String>>,
         news: Arc<Notify>,
     ) -> Self {
         Self {
             cx,
             routes,
+            distinct_types,
             news,
-            told: BTreeSet::new(),
         }
     }
 
-    pub(crate) async fn run(mut self) {
-        let cx = Arc::clone(&self.cx);
-        let (worker, shortest) = (
-            &mut Worker::new(&cx, cx.concurrency.get()),
-            cx.settings.poll_interval,
-        );
+    pub(crate) async fn run(self) {
+        let (cx, mut pause) = (&*self.cx, Duration::ZERO);
+        let shortest = cx.settings.poll_interval.min(SHORTEST_PAUSE);
         cx.unless_stopped(async {
-            let mut pause = Duration::ZERO;
             loop {
-                // What went wrong is in the log.
-                let _ = self.look(worker).await;
-                worker.rest().await;
+                // It has logged what failed, and the next look tries again.
+                let _ = Box::pin(self.look()).await;
                 tokio::time::sleep(shortest).await;
                 pause = match tokio::time::timeout(pause, self.news.notified()).await {
-                    // News comes before its rows are written.
+                    // News comes before its rows are written, so another look follows soon.
                     Ok(()) => Duration::ZERO,
                     Err(_) => (pause * 2 + shortest).min(LONGEST_PAUSE),
                 };
@@ -83,174 +84,158 @@ impl<Db: InboxDatabase> Review<Db> {
         .await;
     }
 
-    async fn look(&mut self, worker: &mut Worker<'_, Db>) -> Result<(), Retry> {
-        let (cx, turn) = (worker.cx, turn(worker).await?);
-        let mut session = begin(worker).await?;
-        let mut reports = ReportRows::<Db>::new(session.tx(), cx.layout.statements());
-        let proven = statement(LOOKING, share(&mut reports, &cx.subscribers)).await?;
-        let counts = statement(LOOKING, session.passed_over().counts()).await?;
+    async fn look(&self) -> Result<(), Retry> {
+        let (mut filed, counts) = statement(LOOKING, Box::pin(self.read())).await?;
         let mut doubts = Vec::new();
-        for (subscriber, proven) in cx.subscribers.iter().zip(&proven) {
-            let Subscriber {
-                consumer, version, ..
-            } = &**subscriber;
-            let is_own = |(passed, _): &&(Passed, _)| {
-                passed.consumer == *consumer && passed.version == *version
-            };
-            let kept = Vec::from_iter(counts.iter().filter(is_own));
-            let count = kept.iter().map(|(_, count)| count).sum();
-            subscriber.note_kept(count);
-            if count == 0 {
-                continue;
-            }
-            if subscriber.new_subscriptions().next().is_none() {
-                statement(LOOKING, session.passed_over().remove_all(consumer, version)).await?;
-                continue;
-            }
-            let doubt = doubt(subscriber, proven, &kept, count);
-            if self.told.insert((consumer, count >= subscriber.most)) {
-                doubt.log();
-            }
-            doubts.push(doubt);
+        for subscriber in &self.cx.subscribers {
+            let proven = filed.entry(subscriber.consumer.to_owned()).or_default();
+            subscriber.note_proven(&proven.0);
+            doubts.extend(self.doubts(subscriber, proven, &counts));
         }
-        worker.commit(session).await?;
-        drop(turn);
-        cx.monitor.show_doubts(doubts);
-        let missed = counts
-            .iter()
-            .filter(|(passed, _)| self.taker(passed).is_some());
-        for consumer in BTreeSet::from_iter(missed.map(|(passed, _)| &passed.consumer)) {
-            self.give_up_missed(worker, consumer).await?;
+        self.cx.monitor.show_doubts(doubts);
+        for subscriber in &self.cx.subscribers {
+            let before = filed.remove(subscriber.consumer).unwrap_or_default();
+            statement(LOOKING, Box::pin(self.file_proven(subscriber, &before))).await?;
+            let mut own = counts
+                .iter()
+                .filter(|(passed, _)| passed.consumer == subscriber.consumer);
+            if own.any(|(passed, _)| !matches!(self.fate(subscriber, passed), Fate::Stays)) {
+                Box::pin(self.sort_out(subscriber)).await?;
+            }
         }
         Ok(())
     }
 
-    /// Goes through the rows of a consumer in their order, which a replay keeps.
-    async fn give_up_missed(
+    async fn read(&self) -> sqlx::Result<(BTreeMap<String, Proven>, Vec<(Passed, u64)>)> {
+        let access = Access::of(&self.cx);
+        let (mut conn, statements) = (access.connection().await?, access.statements());
+        let filed = ReportRows::<Db>::new(conn.get(), statements)
+            .all(u32::MAX)
+            .await?;
+        let counts = PassedOverRows::<Db>::new(conn.get(), statements)
+            .counts()
+            .await?;
+        conn.finish().await?;
+        let proven = filed.into_iter().map(|filed| (filed.name, filed.report));
+        Ok((proven.collect(), counts))
+    }
+
+    /// Tells other processes, and the next start. What they overwrite, the next look adds again.
+    async fn file_proven(&self, subscriber: &Subscriber, before: &Proven) -> sqlx::Result<()> {
+        let mut proven = Proven(subscriber.proven());
+        // A new one may be a misspelling of a former one.
+        if subscriber.new_ones().next().is_some() {
+            proven.0.extend(before.0.iter().cloned());
+        }
+        if proven == *before {
+            return Ok(());
+        }
+        let access = Access::of(&self.cx);
+        let (_turn, mut conn) = self.cx.turn_with(access.connection()).await?;
+        let mut reports = ReportRows::<Db>::new(conn.get(), access.statements());
+        reports
+            .put(subscriber.consumer, &proven, LONGEST_RETENTION)
+            .await?;
+        conn.finish().await
+    }
+
+    /// One for each new subscription that has rows. It also learns how many.
+    fn doubts(
         &self,
-        worker: &mut Worker<'_, Db>,
-        consumer: &str,
-    ) -> Result<(), Retry> {
-        let (mut after, mut missed) = (0, 0_u64);
-        loop {
-            let turn_to_list = turn(worker).await?;
-            let mut session = begin(worker).await?;
-            let page =
-                statement(LOOKING, session.passed_over().list(consumer, after, PAGE)).await?;
-            worker.roll_back(session).await;
-            drop(turn_to_list);
-            let Some((last, _)) = page.last() else { break };
-            after = *last;
-            for (row, passed) in &page {
-                let Some((route, handler)) = self.taker(passed) else {
-                    continue;
-                };
-                let _turn = worker.cx.turn_to_write().await;
-                if give_up(worker, route, &handler.spec, *row).await? {
+        subscriber: &Subscriber,
+        proven: &Proven,
+        counts: &[(Passed, u64)],
+    ) -> Vec<Doubt> {
+        let evidence = Evidence {
+            former: &proven.0,
+            distinct: &self.distinct_types,
+        };
+        let mut doubts = Vec::new();
+        for new in subscriber.new_ones() {
+            let its = counts.iter().filter(|(passed, _)| {
+                passed.consumer == subscriber.consumer
+                    && Subscription::behind(passed).contains(&new.subscription)
+            });
+            let (kept, counts): (Vec<_>, Vec<u64>) =
+                its.map(|(passed, count)| (passed, count)).unzip();
+            let count = counts.iter().sum();
+            new.kept.store(count, Ordering::Relaxed);
+            doubts.extend(
+                (count > 0).then(|| doubt(new, &kept, count >= subscriber.most, &evidence)),
+            );
+        }
+        doubts
+    }
+
+    fn fate(&self, subscriber: &Subscriber, passed: &Passed) -> Fate<'_, Db> {
+        let kept_for = Subscription::behind(passed);
+        if kept_for
+            .iter()
+            .all(|subscription| subscriber.has(subscription))
+        {
+            let is_awaited = subscriber
+                .new_ones()
+                .any(|new| kept_for.contains(&new.subscription));
+            return if is_awaited {
+                Fate::Stays
+            } else {
+                Fate::Needless
+            };
+        }
+        // A subscription was replaced. Without that, a type that the consumer takes now is a feature that it has gained.
+        let route = self
+            .routes
+            .iter()
+            .find(|route| route.source == passed.source);
+        let missed = route.and_then(|route| {
+            let mut takers = route.takers(passed.message_type.as_deref());
+            let handler = takers.find(|handler| handler.spec.consumer == passed.consumer)?;
+            Some(Fate::Missed(route, Arc::clone(handler)))
+        });
+        missed.unwrap_or(Fate::Stays)
+    }
+
+    /// Goes through the rows of a consumer in their order, which a replay keeps.
+    async fn sort_out(&self, subscriber: &Subscriber) -> Result<(), Retry> {
+        let (cx, consumer) = (&*self.cx, subscriber.consumer);
+        let worker = &mut Worker::new(cx, cx.concurrency.get());
+        let (mut next, mut missed) = (Some(0), 0_u64);
+        while let Some(after) = next {
+            let (_turn, session) =
+                statement(LOOKING, cx.turn_with(Box::pin(cx.open_session()))).await?;
+            worker.keep(session);
+            let mut session = worker.open_transaction().await?;
+            let mut rows = session.passed_over();
+            let page = statement(LOOKING, rows.list(consumer, after, PAGE)).await?;
+            next = page.last().map(|(row, _)| *row);
+            let page = Vec::from_iter(
+                page.iter()
+                    .map(|(row, passed)| (*row, self.fate(subscriber, passed))),
+            );
+            let needless = page
+                .iter()
+                .filter(|(_, fate)| matches!(fate, Fate::Needless));
+            let needless = Vec::from_iter(needless.map(|(row, _)| *row));
+            statement(LOOKING, rows.remove(&needless)).await?;
+            worker.commit(session).await?;
+            for (row, fate) in page {
+                if let Fate::Missed(route, handler) = fate
+                    && Box::pin(make_dead_letter(worker, route, &handler.spec, row)).await?
+                {
                     handler.counters.count(Event::DeadLetter);
                     missed += 1;
                 }
             }
+            worker.rest().await;
         }
         if missed > 0 {
             tracing::error!(
                 consumer,
                 missed,
-                "messages that an earlier version passed over are dead letters now; if the consumer should have had them: \
+                "messages that another version passed over are dead letters now; if the consumer should have had them: \
                  `inbox dead-letters replay --all --consumer {consumer} --reason missed`"
             );
         }
         Ok(())
-    }
-
-    /// The handler that takes by now what its consumer has passed over.
-    fn taker(&self, passed: &Passed) -> Option<(&Route<Db>, Arc<Registered<Db>>)> {
-        let route = self
-            .routes
-            .iter()
-            .find(|route| route.source == passed.source)?;
-        let mut takers = route.takers(passed.message_type.as_deref());
-        let handler = takers.find(|handler| handler.spec.consumer == passed.consumer)?;
-        Some((route, Arc::clone(handler)))
-    }
-}
-
-/// Gives the worker a session, and then waits for its turn: a handler must not wait while we wait for the pool.
-async fn turn<Db: InboxDatabase>(worker: &mut Worker<'_, Db>) -> Result<Option<Permit>, Retry> {
-    worker.rest().await;
-    let session = worker.cx.open_session().await;
-    // Of an outage others tell.
-    worker.keep(session.or(Err(Retry::Infrastructure(None)))?);
-    Ok(worker.cx.turn_to_write().await)
-}
-
-/// Exchanges with other processes what is proven, for each subscriber. What they overwrite, the next look adds again.
-async fn share<Db: InboxDatabase>(
-    reports: &mut ReportRows<'_, Db>,
-    subscribers: &[Arc<Subscriber>],
-) -> sqlx::Result<Vec<Proven>> {
-    let filed = reports.all::<Proven>(u32::MAX).await?.into_iter();
-    let mut filed = BTreeMap::from_iter(filed.map(|filed| (filed.name, filed.report)));
-    let mut all = Vec::new();
-    for subscriber in subscribers {
-        let before = filed.remove(subscriber.consumer).unwrap_or_default();
-        let proven = Proven(subscriber.share(&before.0));
-        if proven.0 != before.0 {
-            reports
-                .put(subscriber.consumer, &proven, LONGEST_RETENTION)
-                .await?;
-        }
-        all.push(proven);
-    }
-    Ok(all)
-}
-
-/// What people are told of a consumer that has kept messages.
-fn doubt(subscriber: &Subscriber, proven: &Proven, kept: &[&(Passed, u64)], count: u64) -> Doubt {
-    let sign_of_a_mistake = |(passed, _): &&(Passed, _)| {
-        let (source, name) = (&passed.source, passed.message_type.as_deref());
-        let new = subscriber.new_subscriptions();
-        let mut own = new.filter_map(|(new, _)| new.message_type.as_deref());
-        if proven.0.iter().any(|old| old.takes(source, name)) {
-            Some(format!(
-                "it used to take {} from `{source}`",
-                list(name.into_iter())
-            ))
-        } else {
-            let name = name?;
-            let own = own.find(|own| *own != name && is_nearly(own, name))?;
-            Some(format!("`{own}` looks like a typo of `{name}`"))
-        }
-    };
-    let sign = kept.iter().find_map(sign_of_a_mistake);
-    let new = subscriber.new_subscriptions();
-    let new = Vec::from_iter(
-        new.map(|(new, handler)| format!("{} has processed no {new}", place(handler))),
-    );
-    let kinds = kept.iter().take(NAMED).map(|(passed, _)| {
-        format!(
-            "`{}` from `{}`",
-            passed.message_type.as_deref().unwrap_or("(no type)"),
-            passed.source
-        )
-    });
-    Doubt {
-        text: format!(
-            "{} yet, so what the consumer `{}` passes over is kept: {count}{} ({}). {}: correct its `on` or `from`, and what it \
-             has missed becomes dead letters to replay",
-            new.join(", and "),
-            subscriber.consumer,
-            if count >= subscriber.most {
-                ", which is the limit of `keep_passed_over`"
-            } else {
-                " so far"
-            },
-            Vec::from_iter(kinds).join(", "),
-            sign.as_ref().map_or(
-                "If its messages are only rare, all is well. Else".to_owned(),
-                |sign| format!("That is likely a mistake, for {sign}")
-            ),
-        ),
-        is_likely: sign.is_some(),
     }
 }

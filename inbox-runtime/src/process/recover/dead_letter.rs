@@ -276,8 +276,7 @@ async fn store<Db: InboxDatabase>(
     job: &Job<Db>,
     letter: &DeadLetter<'_>,
 ) -> Outcome {
-    let mut session = worker.session().await?;
-    statement(STORING, session.begin(&worker.cx.begin)).await?;
+    let mut session = worker.open_transaction().await?;
     write(worker.cx, &mut session, job, letter, ExistingEntry::Reopen).await?;
     worker.commit(session).await?;
     Ok(report(job, letter))

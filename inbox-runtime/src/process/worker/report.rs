@@ -18,6 +18,7 @@ pub(crate) fn record<Db: InboxDatabase>(
         Ok(Finished::DeadLetter) => ("dead_letter", Some(Event::DeadLetter)),
         Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
         Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
+        Ok(Finished::Kept) => ("kept", None),
         // Counted when it was written, like the failures that end parked or as dead letters.
         Err(Retry::Failed(_)) => ("retry", None),
         Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use inbox_core::{Claim, Claimed, Claims, ErrorClass, FailureText, InboxDatabase, Session};
 
 use super::group::{Answers, Group};
-use super::report::infrastructure;
+use super::report::{infrastructure, statement};
 use super::unacked::Unacked;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::model::{Context, Job, Retry};
@@ -148,6 +148,13 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
     /// Takes back a session that has no open transaction.
     pub(crate) fn keep(&mut self, session: Session<Db>) {
         self.session = (!session.is_spent()).then_some(session);
+    }
+
+    /// Begins a transaction without claims.
+    pub(crate) async fn open_transaction(&mut self) -> Result<Session<Db>, Retry> {
+        let mut session = self.session().await?;
+        statement("BEGIN", session.begin(&self.cx.begin)).await?;
+        Ok(session)
     }
 
     /// Begins a transaction with its claims.

@@ -41,6 +41,11 @@ on_each_database! {
         charge(order, tx, id).await
     }
 
+    #[inbox_handler(consumer = "billing", on = ["Purchase", "OrderPlaced"], from = "orders")]
+    async fn both_types(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        charge(order, tx, id).await
+    }
+
     struct Shop {
         sandbox: Sandbox<Db>,
         broker: MemoryBroker,
@@ -89,7 +94,7 @@ on_each_database! {
         for (version, id) in [(shop.with(wrong_type::handler()), "m-1"), (shop.with(wrong_source::handler()), "m-2")] {
             let (monitor, running) = shop.deploy(version, &[id, "before", id]).await;
             eventually("the health tells", || async {
-                monitor.health().troubles().concat().contains("it used to take `OrderPlaced` from `orders`")
+                monitor.health().troubles().concat().contains("It used to take `OrderPlaced` from `orders`")
             })
             .await;
             running.stop().await;
@@ -115,15 +120,17 @@ on_each_database! {
         let ((log, _guard), shop) = (EventLog::of_thread(), Shop::new().await);
         let rare = || shop.with(wrong_type::handler()).keep_passed_over(2);
         let (monitor, running) = shop.deploy(rare(), &["m-1", "m-2", "m-3"]).await;
-        eventually("the log tells", || async { log.text().contains("2, which is the limit") }).await;
+        eventually("the log tells", || async { log.text().contains("No more are kept") }).await;
         assert!(log.text().contains("has processed no message of type `Purchase` from `orders`"));
         assert!(!monitor.health().needs_attention());
         running.stop().await;
         assert!((2..=3).contains(&shop.count("inbox_passed_over").await));
 
-        let (_, running) = shop.deploy(rare(), &[]).await;
+        // A type that is added has missed nothing.
+        let (_, running) = shop.deploy(shop.with(both_types::handler()), &[]).await;
         shop.broker.publish("orders", order("rare").message_type("Purchase"));
         shop.until(0, "inbox_passed_over").await;
+        shop.until(1, "inbox_reports WHERE report LIKE '%Purchase%'").await;
         running.stop().await;
 
         // The next process learns that from the database, so it does not depend on another such message.
