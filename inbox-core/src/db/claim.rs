@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::dialect::{Dialect, TableNames};
 use super::driver::{Driver, Query, Row};
 use super::session::Sessions;
-use crate::dead_letter::{DeadLetterReason, FailureText};
-use crate::message::{Envelope, PayloadHash};
+use crate::dead_letter::{DeadLetterEntry, DeadLetterReason, FailureText};
+use crate::message::{Envelope, MessageId, PayloadHash};
 
 /// The columns that identify a message in each table.
 pub(super) const KEY_COLUMNS: &str = "message_id, consumer_name";
@@ -146,6 +146,18 @@ pub struct ClaimKey<'a> {
 }
 
 impl<'a> ClaimKey<'a> {
+    /// The key under which the consumer of a dead letter claims it; `None` without a consumer or a usable id.
+    #[must_use]
+    pub fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
+        let is_usable = |id: &&str| {
+            entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
+        };
+        Some(Self {
+            consumer: entry.consumer.as_deref()?,
+            message_id: entry.message_id.as_deref().filter(is_usable)?,
+        })
+    }
+
     /// A statement with the message id as `$1` and the consumer as `$2`.
     pub(super) fn query<Db: Driver>(self, text: String) -> Query<'a, Db> {
         Query::new(text).id(self.message_id).id(self.consumer)

@@ -273,7 +273,7 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     use DeadLetterReason as R;
     match entry.reason.parse() {
         Ok(R::InvalidId) => {
-            "Without an id it cannot be replayed. Have it sent again with one, then discard this."
+            "If it has an id elsewhere, correct the handler's `id`, then replay it. Else have it sent again with one, and discard this."
         }
         Ok(R::UnknownType) => "Deploy a handler that takes its type, then replay it.",
         Ok(R::Missed) => {

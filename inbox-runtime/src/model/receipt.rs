@@ -59,6 +59,8 @@ impl Receipt {
 pub(crate) struct Stored {
     /// `None`: it goes to whoever takes its type.
     pub(crate) consumer: Option<String>,
+    /// Without `consumer`: the one that gets it all the same, as a broker would deliver it.
+    pub(crate) only_for: Option<String>,
     /// The id under which that consumer claims it, whatever the configuration says by now.
     pub(crate) id: Option<MessageId>,
     pub(crate) lease: Lease,
@@ -75,4 +77,11 @@ pub(crate) struct Stored {
     pub(crate) waited: Option<Duration>,
     /// Why the row is no message any more.
     pub(crate) unreadable: Option<String>,
+}
+
+impl Stored {
+    /// The consumer that it goes to, if it is not for all.
+    pub(crate) fn addressee(&self) -> Option<&str> {
+        self.consumer.as_deref().or(self.only_for.as_deref())
+    }
 }

@@ -35,19 +35,6 @@ pub enum OperatorError {
         /// The number asked for.
         id: i64,
     },
-    /// Its message has no id under which its consumer could claim it.
-    #[error(
-        "dead letter {id} cannot be replayed: consumer `{consumer}` cannot claim it, because {problem}; have the producer \
-         send the message again with an id, then discard the entry"
-    )]
-    NoUsableId {
-        /// The entry.
-        id: i64,
-        /// The consumer.
-        consumer: String,
-        /// What is wrong with the id.
-        problem: String,
-    },
     /// Its claim stays, so an ordinary replay would be a duplicate.
     #[error(
         "dead letter {id} (`{reason}`) is not replayed without force, because {why}; see to it by hand and discard the \
@@ -161,7 +148,6 @@ impl OperatorError {
         matches!(
             self,
             Self::Unknown { .. }
-                | Self::NoUsableId { .. }
                 | Self::NeedsForce { .. }
                 | Self::Beside { .. }
                 | Self::Changed { .. }

@@ -67,7 +67,7 @@ fn parts<Db: InboxDatabase>(
     }
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
-    let consumer = stored.and_then(|stored| stored.consumer.as_deref());
+    let consumer = stored.and_then(Stored::addressee);
     let mut parts: Parts<Db> = match consumer {
         Some(consumer) => SmallVec::from_iter(
             handler_of_row(&route.handlers, consumer, &route.source, type_name)
@@ -103,7 +103,7 @@ fn without_handler<Db: InboxDatabase>(
     envelope: &Envelope,
     stored: Option<&Stored>,
 ) -> Unrouted {
-    let consumer = stored.and_then(|stored| stored.consumer.as_deref());
+    let consumer = stored.and_then(Stored::addressee);
     let why = match envelope.type_name().as_deref() {
         None => match envelope.body() {
             Ok(_) => format!(

@@ -84,14 +84,13 @@ impl<Db: Advancing> StoredRows<'_, Db> {
 
     /// Copies the message of a dead letter here, due now. Returns `false` if its row is still to be tried.
     pub async fn queue_dead_letter(&mut self, entry: &DeadLetterEntry) -> sqlx::Result<bool> {
-        // An entry without a consumer goes to whoever takes its type, and may have no id.
-        let made_up = format!("dead-letter:{}", entry.id);
-        let own = entry.consumer.as_deref().zip(entry.message_id.as_deref());
-        let (consumer, message_id) = own.unwrap_or(("", &made_up));
-        let key = ClaimKey {
-            consumer,
-            message_id,
-        };
+        // Without a key it is routed and identified anew. `LeasedMessage::only_for` reads this.
+        let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
+        let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
+        let key = ClaimKey::of_dead_letter(entry).unwrap_or(ClaimKey {
+            consumer: "",
+            message_id: &made_up,
+        });
         // Asked first, because MySQL counts a row that an insert leaves alone as affected.
         let out_of_line = match self.lock_row(key).await? {
             None => None,
@@ -110,7 +109,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         if let Some((id, ordering_key)) = out_of_line {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;
-            self.line_up(consumer, &[&ordering_key]).await?;
+            self.line_up(key.consumer, &[&ordering_key]).await?;
         }
         Ok(is_queued)
     }

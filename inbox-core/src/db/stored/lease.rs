@@ -118,6 +118,12 @@ pub struct LeasedMessage {
 }
 
 impl LeasedMessage {
+    /// Of a row without a consumer: the one that it is for all the same, because its dead letter had no usable id.
+    #[must_use]
+    pub fn only_for(&self) -> Option<&str> {
+        self.message_id.splitn(3, ':').nth(2)
+    }
+
     /// The columns that [`read`](Self::read) expects; `text` says how a column of text is selected.
     pub(in crate::db) fn columns<Db: Dialect>(text: impl FnMut(&str) -> String) -> String {
         format!(

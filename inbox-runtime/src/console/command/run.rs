@@ -5,8 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use inbox_core::{
-    BoxError, DeadLetterReason, DeadLetterState, Envelope, InboxDatabase, Severity, Sleepers,
-    migrations,
+    BoxError, DeadLetterState, Envelope, InboxDatabase, Severity, Sleepers, migrations,
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use sqlx::pool::PoolOptions;
@@ -331,9 +330,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         screen.value("payload", str::from_utf8(&letter.payload).ok());
         if entry.is_open() {
             screen.say(sheets::remedy(entry));
-            if !matches!(entry.reason.parse(), Ok(DeadLetterReason::InvalidId)) {
-                screen.say(&format!("  inbox dead-letters replay {number}"));
-            }
+            screen.say(&format!("  inbox dead-letters replay {number}"));
             screen.say(&format!("  inbox dead-letters discard {number}"));
         }
         Ok(true)

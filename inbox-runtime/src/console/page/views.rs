@@ -183,7 +183,7 @@ async fn dead_letter<Db: InboxDatabase>(
             h1 { (title) }
             @if entry.is_open() && reason.is_some_and(DeadLetterReason::leaves_claim) {
                 (button(visit, "Replay by force…", "replay-anyway", Some(id)))
-            } @else if entry.is_open() && reason != Some(DeadLetterReason::InvalidId) {
+            } @else if entry.is_open() {
                 (button(visit, "Replay", "replay", Some(id)))
             }
             (button(visit, "Discard…", "discard", Some(id)))

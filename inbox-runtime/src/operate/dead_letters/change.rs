@@ -56,14 +56,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 }
 
-/// The key under which the consumer of an entry claims its message.
-pub(super) fn key_of(entry: &DeadLetterEntry) -> Option<ClaimKey<'_>> {
-    Some(ClaimKey {
-        consumer: entry.consumer.as_deref()?,
-        message_id: entry.message_id.as_deref()?,
-    })
-}
-
 pub(super) fn log(entry: &DeadLetterEntry, by: &str, what: &'static str) {
     tracing::info!(
         dead_letter = entry.id,

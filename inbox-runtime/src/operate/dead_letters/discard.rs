@@ -1,8 +1,8 @@
 //! Deletes a dead letter.
 
-use inbox_core::{DeadLetterEntry, InboxDatabase, Session};
+use inbox_core::{ClaimKey, DeadLetterEntry, InboxDatabase, Session};
 
-use super::change::{key_of, log};
+use super::change::log;
 use super::store::DeadLetters;
 use crate::operate::access::{check_name, commit};
 use crate::operate::error::{OperatorError, Subject};
@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let statements = self.access.statements();
         let entry = self.find(session, id).await?;
         // After a replay, the counted failures belong to the replayed message.
-        let key = key_of(&entry).filter(|_| entry.is_open());
+        let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
         // The claim keeps others from parking or dead-lettering under this id meanwhile.
         let is_claimed = match key {
             Some(key) => self.claim(session, id, key).await?,

@@ -1,8 +1,8 @@
 //! Queues a dead letter to be processed again.
 
-use inbox_core::{DeadLetterEntry, DeadLetterReason, InboxDatabase, MessageId, Session};
+use inbox_core::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
 
-use super::change::{key_of, log};
+use super::change::log;
 use super::store::DeadLetters;
 use crate::operate::access::{check_name, commit, release};
 use crate::operate::error::{OperatorError, Subject};
@@ -27,12 +27,14 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// A [stored](crate::stored) message that stops its aggregate runs first, and those that wait follow. One that its
     /// aggregate has passed runs before those that have not begun.
     ///
+    /// One without a usable id is identified anew, so a corrected `id` finds it. If it still has none, it gets a new entry.
+    ///
     /// Replaying twice is safe: the second answers [`Replay::AlreadyQueued`], and [`Replay::Duplicate`] once the
-    /// message was processed. For an entry without a consumer each consumer finds that out by itself.
+    /// message was processed. For an entry without a consumer or an id, the inbox finds that out by itself.
     ///
     /// # Errors
     ///
-    /// Refused are entries whose message has no usable id ([`OperatorError::NoUsableId`]), those whose claim stays,
+    /// Refused are entries whose claim stays,
     /// so that they need [`replay_anyway`](Self::replay_anyway) ([`OperatorError::NeedsForce`]), and those beside
     /// which another entry is open for the same message id ([`OperatorError::Beside`]).
     pub async fn replay(&self, id: i64, by: &str) -> Result<Replay, OperatorError> {
@@ -90,7 +92,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let statements = self.access.statements();
         let entry = self.find(session, id).await?;
         refuse(&entry, force)?;
-        let key = key_of(&entry);
+        let key = ClaimKey::of_dead_letter(&entry);
         match key {
             Some(key) if force == Force::No => {
                 if !self.claim(session, id, key).await? {
@@ -146,24 +148,10 @@ pub(super) enum Force {
     Yes,
 }
 
-/// Refuses an entry that has no usable id, or that needs force.
+/// Refuses an entry that needs force.
 fn refuse(entry: &DeadLetterEntry, force: Force) -> Result<(), OperatorError> {
     let id = entry.id;
     let reason = entry.reason.parse::<DeadLetterReason>().ok();
-    if let Some(consumer) = &entry.consumer {
-        let problem = match (&entry.message_id, reason) {
-            (_, Some(DeadLetterReason::InvalidId)) => Some(entry.failure.clone()),
-            (None, _) => Some("it has no message id".to_owned()),
-            (Some(id), _) => MessageId::new(id).err().map(|error| error.to_string()),
-        };
-        if let Some(problem) = problem {
-            return Err(OperatorError::NoUsableId {
-                id,
-                consumer: consumer.clone(),
-                problem,
-            });
-        }
-    }
     match reason {
         // After a replay by force, the claim is there only if that was processed.
         Some(reason) if reason.leaves_claim() && entry.is_open() && force == Force::No => {

@@ -146,14 +146,8 @@ impl<Db: InboxDatabase> Operator<Db> {
         &self,
         letter: &DeadLetterEntry,
     ) -> Result<Option<bool>, OperatorError> {
-        let (Some(consumer), Some(message_id)) =
-            (letter.consumer.as_deref(), letter.message_id.as_deref())
-        else {
+        let Some(key) = ClaimKey::of_dead_letter(letter) else {
             return Ok(None);
-        };
-        let key = ClaimKey {
-            consumer,
-            message_id,
         };
         let reading = self.access.read(|conn, statements| {
             Box::pin(async move {

@@ -50,6 +50,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             return;
         };
         cx.hook.reach(Step::AfterLease, &message.message_id);
+        let only_for = message.only_for().map(str::to_owned);
         let (envelope, unreadable) = match message.envelope {
             Ok(envelope) => (envelope, None),
             Err(error) => (
@@ -61,6 +62,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         let consumer = backlog.consumer.as_ref();
         let row = Arc::new(Stored {
             consumer: consumer.map(ToString::to_string),
+            only_for: only_for.filter(|_| consumer.is_none()),
             id: consumer.and(MessageId::new(&message.message_id).ok()),
             lease: message.lease,
             // Either may be of the other mode, during a rolling update.

@@ -7,8 +7,11 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::{Capabilities, Verdict};
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::dead_letters::DeadLetters;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Monitor, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Tables, Tx, inbox_handler,
+};
 use sqlx::Sqlite;
 
 const ALL: usize = 40;
@@ -63,17 +66,16 @@ impl Shop {
         }
     }
 
-    async fn deploy(&self, handler: impl Handler<Db = Sqlite>) -> (Monitor, Running) {
-        let builder = Inbox::builder(self.sandbox.pool.clone())
-            .source(
-                "orders",
-                self.broker
-                    .queue("orders")
-                    .behave_as(self.capabilities.clone()),
-            )
+    fn builder(&self, handler: impl Handler<Db = Sqlite>) -> InboxBuilder<Sqlite> {
+        let queue = self.broker.queue("orders");
+        Inbox::builder(self.sandbox.pool.clone())
+            .source("orders", queue.behave_as(self.capabilities.clone()))
             .register(handler)
-            .prefetch(PREFETCH);
-        let inbox = builder.build().await.unwrap();
+            .prefetch(PREFETCH)
+    }
+
+    async fn deploy(&self, handler: impl Handler<Db = Sqlite>) -> (Monitor, Running) {
+        let inbox = self.builder(handler).build().await.unwrap();
         (inbox.monitor(), Running::start(inbox))
     }
 }
@@ -122,6 +124,39 @@ async fn nothing_but_refusals_leaves_the_queue_for_the_next_deploy() {
     pauses(other_shape::handler(), "undecodable", "billing").await;
     pauses(other_id::handler(), "invalid_id", "billing").await;
     pauses(rejects::handler(), "rejected", "billing").await;
+}
+
+#[inbox_handler(consumer = "shipping")]
+async fn ship(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[tokio::test]
+async fn what_a_wrong_id_has_refused_is_replayed_for_its_consumer_alone() {
+    let shop = Shop::with_orders(2).await;
+    let (_, running) = shop.deploy(other_id::handler()).await;
+    all_acked(&shop.broker).await;
+    let letters = DeadLetters::open(shop.sandbox.pool.clone(), &Tables::default())
+        .await
+        .unwrap();
+    letters.replay(1, "ada").await.unwrap();
+    eventually("it is refused again", || async {
+        shop.sandbox.dead_letters().await.len() == 3
+    })
+    .await;
+    running.stop().await;
+
+    let corrected = shop.builder(charge::handler()).register(ship::handler());
+    let running = Running::start(corrected.build().await.unwrap());
+    for number in [1, 2, 3] {
+        letters.replay(number, "ada").await.unwrap();
+    }
+    let waiting = || Sqlite::number(&shop.sandbox.pool, "SELECT count(*) FROM inbox_messages");
+    eventually("all are done", || async { waiting().await == 0 }).await;
+    running.stop().await;
+    shop.sandbox
+        .assert_stored_exactly(["m-0", "m-1"].map(String::from))
+        .await;
 }
 
 #[tokio::test]

@@ -488,32 +488,6 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_has_no_usable_id_is_refused_with_the_way_out() {
-        let sandbox = Db::fresh(5).await;
-        let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
-        let envelope = Envelope::new("x");
-        let text = FailureText::new("the message id is missing: looked at the property");
-        let mut letter = DeadLetter::new("orders", &envelope, DeadLetterReason::InvalidId, &text);
-        letter.consumer = Some("billing");
-        let long = "x".repeat(300);
-        let mut too_long = letter.clone();
-        too_long.id = Some(&long);
-        too_long.reason = DeadLetterReason::Rejected;
-        for (letter, words) in [(letter, "the message id is missing"), (too_long, "300 bytes")] {
-            let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
-            for refused in [dead_letters.replay(id, "ada").await, dead_letters.replay_anyway(id, "ada").await] {
-                let error = refused.unwrap_err();
-                assert!(matches!(error, OperatorError::NoUsableId { .. }), "{error:?}");
-                for word in [words, "billing", "discard", &id.to_string()] {
-                    assert!(error.to_string().contains(word), "{error}");
-                }
-            }
-        }
-        assert!(waiting(&sandbox).await.is_empty());
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn what_no_consumer_took_is_queued_for_whoever_takes_it_now() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
