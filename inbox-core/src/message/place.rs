@@ -21,6 +21,18 @@ pub enum IdFrom {
     CloudEvents,
 }
 
+/// As the attribute writes it: `payload:/order_id`.
+impl fmt::Display for IdFrom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MessageId => f.write_str("message_id"),
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
+            Self::CloudEvents => f.write_str("cloudevents"),
+        }
+    }
+}
+
 /// Where the ordering key comes from. Messages with the same ordering key go to one worker, one after another.
 ///
 /// A message without the value, or whose value is neither text nor an integer, is not ordered for an inline handler,

@@ -120,8 +120,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
         retentions.keep_everything();
     }
     let interval = cx.settings.report_interval;
-    let reporter =
-        interval.map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone()));
+    let reporter = interval.map(|interval| {
+        Reporter::new(
+            Arc::clone(&cx),
+            interval,
+            retentions.clone(),
+            any_source.handlers.clone(),
+        )
+    });
     let purge = config
         .purge
         .filter(|_| !retentions.0.is_empty())

@@ -15,6 +15,7 @@ use super::config::Config;
 use crate::inbox::Inbox;
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
+use crate::operate::identities::{self, HandlerIdentity};
 use crate::operate::{inspect, migrate_tables};
 use crate::receive::{Demands, Storable};
 
@@ -33,6 +34,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                     Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
                 }
             }
+            problems.extend(changed_identities(&config, inspection).await);
         }
         Err(of_database) => problems.extend_from_slice(of_database),
     }
@@ -85,12 +87,25 @@ async fn inspect_database<Db: InboxDatabase>(
     };
     inspect(pool, tables, &requisites, clock)
         .await
-        .map_err(|error| {
-            vec![format!(
-                "the database cannot be inspected: {}",
-                with_causes(&error)
-            )]
-        })
+        .map_err(|error| vec![not_inspected(&error)])
+}
+
+async fn changed_identities<Db: InboxDatabase>(
+    config: &Config<Db>,
+    inspection: &Inspection<Db>,
+) -> Vec<String> {
+    let mut findings = inspection.findings.iter();
+    if findings.any(|finding| finding.severity == Severity::Problem) {
+        return Vec::new();
+    }
+    match HandlerIdentity::filed(&config.pool, &inspection.statements).await {
+        Ok(filed) => identities::changed(&Vec::from_iter(config.specs()), &filed, &config.afresh),
+        Err(error) => vec![not_inspected(&error)],
+    }
+}
+
+fn not_inspected(error: &sqlx::Error) -> String {
+    format!("the database cannot be inspected: {}", with_causes(error))
 }
 
 fn demands_on<Db: InboxDatabase>(

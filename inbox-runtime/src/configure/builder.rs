@@ -119,6 +119,16 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Says that handlers of this consumer are meant to have another `consumer` or `id` than before. Remove it after the deploy.
+    ///
+    /// Without it the start is refused, because **every message is new to such a handler**: one that is delivered or sent again is
+    /// applied a second time. And what waits in the database for the old consumer is not taken over. Handlers are known by their
+    /// paths, from the first [report](Self::report_interval) after their first message.
+    pub fn start_afresh(mut self, consumer: impl Into<String>) -> Self {
+        self.config.afresh.insert(consumer.into());
+        self
+    }
+
     /// Sets schema and names of the tables.
     pub fn tables(mut self, tables: Tables) -> Self {
         self.config.tables = tables;

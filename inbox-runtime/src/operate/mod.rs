@@ -3,6 +3,7 @@
 mod access;
 pub mod dead_letters;
 mod error;
+pub(crate) mod identities;
 mod inspect;
 mod migrate;
 #[cfg(feature = "dashboard")]

@@ -1,6 +1,6 @@
 //! The task that tells operators of this process, and measures the tables when it is its turn.
 //!
-//! Nothing depends on it. If it fails or is dropped, figures are missing.
+//! No message depends on it. If it fails or is dropped, figures are missing, and a later start knows less.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,9 +10,10 @@ use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows}
 use tokio_util::sync::CancellationToken;
 
 use super::access::Access;
+use super::identities::HandlerIdentity;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::limited;
-use crate::model::{Context, LONGEST_RETENTION};
+use crate::model::{Context, LONGEST_RETENTION, Registered};
 use crate::observe::{Condition, Counts, show_survey};
 
 /// How long a minute's figures are kept.
@@ -33,6 +34,8 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     retentions: Retentions,
+    /// The handlers whose identity is still to be filed.
+    unfiled: Vec<Arc<Registered<Db>>>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -40,11 +43,17 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Reporter<Db> {
-    pub(crate) fn new(cx: Arc<Context<Db>>, interval: Duration, retentions: Retentions) -> Self {
+    pub(crate) fn new(
+        cx: Arc<Context<Db>>,
+        interval: Duration,
+        retentions: Retentions,
+        handlers: Vec<Arc<Registered<Db>>>,
+    ) -> Self {
         Self {
             cx,
             interval,
             retentions,
+            unfiled: handlers,
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -96,6 +105,17 @@ impl<Db: InboxDatabase> Reporter<Db> {
             {
                 rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
             }
+        }
+        // One that has had no message can be corrected freely.
+        while let Some(at) = self
+            .unfiled
+            .iter()
+            .position(|handler| handler.counters.has_succeeded())
+        {
+            HandlerIdentity::of(&self.unfiled[at].spec)
+                .file(&mut rows)
+                .await?;
+            self.unfiled.swap_remove(at);
         }
         rows.put(
             &format!("{} {}", report.minute, report.process),

@@ -1,9 +1,11 @@
 //! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
 
-use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
+use inbox_guarantees::{
+    TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
+};
 use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::handler::{HandlerSpec, IdFrom, Mode};
 use sqlx::Sqlite;
 
 use crate::scene::{
@@ -11,6 +13,36 @@ use crate::scene::{
 };
 
 on_each_database! {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_may_change_its_mode_but_not_its_consumer_or_id() {
+        let scene = Scene::<Db>::new().await;
+        let misspelt = HandlerSpec::new("biling", INLINE.name);
+        let reports = || Db::number(&scene.sandbox.pool, "SELECT count(*) FROM inbox_reports WHERE kind = 'handler'");
+        let version = |spec| scene.inbox(spec).report_interval(SECOND / 10);
+        let running = start(version(INLINE).register(scene.clerk.handler::<Db>(AUDIT.on(&["Rare"])))).await;
+        scene.deliver(&["a-1"]).await;
+        eventually("it is filed", || async { reports().await > 0 }).await;
+        running.stop().await;
+        assert_eq!(reports().await, 1, "one that has had no message is free");
+
+        version(STORED).build().await.unwrap();
+        for (spec, words) in [
+            (misspelt, r#"`consumer = "billing"`, and now has "biling""#),
+            (INLINE.id(IdFrom::Payload("/customer")), r#"`id = "message_id"`, and now has "payload:/customer""#),
+        ] {
+            let refusal = version(spec).build().await.unwrap_err().to_string();
+            assert!(refusal.contains(words), "{refusal}");
+        }
+
+        let running = start(version(misspelt).start_afresh("biling")).await;
+        scene.deliver(&["a-2"]).await;
+        eventually("it is filed", || async { reports().await == 2 }).await;
+        running.stop().await;
+        for either in [misspelt, INLINE] {
+            version(either).build().await.unwrap();
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_has_booked() {
         let scene = Scene::<Db>::new().await;
