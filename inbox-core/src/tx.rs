@@ -88,20 +88,20 @@ impl<Db: InboxDatabase> Tx<Db> {
 
     /// Not available: the runtime commits.
     #[doc(hidden)]
-    pub fn commit(&mut self) -> Ready<()>
+    pub fn commit(&mut self) -> Ready<sqlx::Result<()>>
     where
         Self: CommitBelongsToTheRuntime,
     {
-        ready(())
+        ready(Ok(()))
     }
 
     /// Not available: return an error to roll back.
     #[doc(hidden)]
-    pub fn rollback(&mut self) -> Ready<()>
+    pub fn rollback(&mut self) -> Ready<sqlx::Result<()>>
     where
         Self: RollbackBelongsToTheRuntime,
     {
-        ready(())
+        ready(Ok(()))
     }
 
     pub(crate) fn new(conn: PoolConnection<Db>, on_drop: OnDrop, target: Arc<Target>) -> Self {

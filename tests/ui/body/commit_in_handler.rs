@@ -6,7 +6,7 @@ use sqlx::Postgres;
 
 #[inbox_handler(consumer = "billing")]
 async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Outcome {
-    tx.commit().await;
+    tx.commit().await?;
     Ok(())
 }
 
