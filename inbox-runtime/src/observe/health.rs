@@ -98,7 +98,7 @@ impl Health {
         let dead_letters = self.recent_dead_letters;
         if dead_letters >= TOO_MANY.into() {
             troubles.push(format!(
-                "{dead_letters} messages have become dead letters lately"
+                "{dead_letters} deliveries have ended in a dead letter lately"
             ));
         }
         if self.is_outbox_stuck {

@@ -37,7 +37,12 @@ pub(crate) async fn check_tables<Db: Catalog>(
         [one] => format!("the table {one} does not exist"),
         several => format!("the tables {} do not exist", several.join(", ")),
     };
-    findings.insert(0, Finding::problem(format!("{missing}; {RUN_MIGRATIONS}")));
+    findings.insert(
+        0,
+        Finding::problem(format!(
+            "{missing}; if this is the right database, {RUN_MIGRATIONS}"
+        )),
+    );
     Ok(findings)
 }
 

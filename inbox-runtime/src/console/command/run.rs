@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 use std::net::Ipv4Addr;
+use std::process::Command;
 use std::time::Duration;
 
 use inbox_core::{
@@ -396,10 +397,19 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 }
 
 fn operator_name(options: &Options) -> Result<String, BoxError> {
+    // A container often has none of the variables.
+    let whoami = || {
+        let answer = Command::new("whoami")
+            .output()
+            .ok()
+            .filter(|answer| answer.status.success())?;
+        Some(String::from_utf8(answer.stdout).ok()?.trim().to_owned())
+    };
     let login = || {
-        ["SUDO_USER", "USER", "USERNAME"]
+        let mut named = ["SUDO_USER", "USER", "USERNAME"]
             .iter()
-            .find_map(|name| std::env::var(name).ok())
+            .filter_map(|name| std::env::var(name).ok());
+        named.find(|name| !name.is_empty()).or_else(whoami)
     };
     Ok(options
         .by

@@ -183,7 +183,7 @@ impl Overview {
             |(name, consumer): &(&String, &Consumer)| !name.is_empty() && consumer.running == 0;
         let orphans = self.consumers.iter().filter(is_orphan);
         troubles.extend(
-            orphans.map(|(name, _)| format!("no process runs the consumer `{name}` any more")),
+            orphans.map(|(name, _)| format!("no process runs the consumer `{name}` any more; if that is meant, this ends after an hour")),
         );
         let (unfinished, retentions) = (&self.survey.unfinished, &self.survey.retentions);
         let is_unpurged = self
@@ -210,7 +210,7 @@ impl Overview {
             ),
             (
                 unfinished.outbox.lag > OUTBOX_LAG,
-                "the outbox is behind: is there a relay, is its broker up, and are the destinations right?",
+                "the outbox is behind: is there a relay, is its broker up, and are the destinations right (else `inbox outbox redirect`)?",
             ),
             (
                 is_unpurged,
