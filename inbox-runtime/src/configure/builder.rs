@@ -100,7 +100,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Acks messages of these types that no handler takes, without a row and without a dead letter.
+    /// Acks messages of these types that no handler takes, without a row and without a dead letter. A type that only
+    /// a handler without `on` takes, and another misses by one letter, is a dead letter too, unless it is named here.
     pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         self.config
             .ignored

@@ -31,5 +31,5 @@ pub(crate) use route::Route;
 pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
 pub(crate) use sharing::{Sharing, SharingLimits};
 pub(crate) use subscriber::{Subscribed, Subscriber, Subscription};
-pub(crate) use typos::{is_nearly, resemble};
+pub(crate) use typos::resemble;
 pub(crate) use wording::{in_words, list, out_of_range, place};

@@ -2,8 +2,8 @@
 
 use strsim::osa_distance;
 
-/// Whether one letter or the spelling is all that differs. Strict, since a mistake here is a false alarm.
-pub(crate) fn is_nearly(one: &str, other: &str) -> bool {
+/// Whether one letter or the spelling is all that differs. Strict, since a mistake here makes dead letters.
+pub(super) fn is_nearly(one: &str, other: &str) -> bool {
     letters(one, other)
         .is_some_and(|[short, long]| short.len() > 3 && osa_distance(&short, &long) <= 1)
 }

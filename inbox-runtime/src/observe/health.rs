@@ -32,7 +32,7 @@ pub struct Health {
     ///
     /// [`Monitor::relay`]: crate::Monitor::relay
     pub is_outbox_stuck: bool,
-    /// A sentence for each consumer that passes over a type which it used to take, or which is one letter off its own
+    /// A sentence for each consumer that passes over a type which it used to take, while another has had no message
     /// ([`keep_passed_over`](crate::InboxBuilder::keep_passed_over)).
     pub likely_misses: Vec<String>,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or

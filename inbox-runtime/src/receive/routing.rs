@@ -10,7 +10,7 @@ use smallvec::{SmallVec, smallvec};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
-    Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list,
+    Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list, place,
 };
 
 /// What each job of a delivery is for. There is at least one.
@@ -80,22 +80,38 @@ fn parts<Db: InboxDatabase>(
         return smallvec![Err(without_handler(route, envelope, stored))];
     }
     // A client hears who took its request.
-    if consumer.is_none()
-        && parts.len() < cx.subscribers.len()
-        && route.capabilities.peer != Peer::Client
-        && !type_name.is_some_and(|name| route.ignored.contains(name))
-    {
-        for subscriber in &cx.subscribers {
-            let takes = parts
-                .iter()
-                .flatten()
-                .any(|handler| handler.spec.consumer == subscriber.consumer);
-            if !takes && let Some(passed) = subscriber.passes_over(&route.source, type_name) {
-                parts.push(Err(Unrouted::PassedOver(Box::new(passed))));
-            }
-        }
+    let is_for_all = consumer.is_none() && route.capabilities.peer != Peer::Client;
+    if is_for_all && !type_name.is_some_and(|name| route.ignored.contains(name)) {
+        add_for_the_others(cx, route, type_name, &mut parts);
     }
     parts
+}
+
+/// What consumers that do not take a message may be missing, the ack must not lose.
+fn add_for_the_others<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    route: &Route<Db>,
+    type_name: Option<&str>,
+    parts: &mut Parts<Db>,
+) {
+    if let Some(name) = type_name
+        && let Some(spec) = route.near_miss(name)
+    {
+        return parts.push(Err(Unrouted::Refused(format!(
+            "messages of type {name:?} miss {}, which takes {}; if that is a typo, let its `on` take them and replay them, \
+             else add the type to the builder's `.ignore([..])`",
+            place(spec),
+            list(spec.on.iter().copied())
+        ))));
+    }
+    for subscriber in &cx.subscribers {
+        let mut takers = parts.iter().flatten();
+        if takers.all(|handler| handler.spec.consumer != subscriber.consumer)
+            && let Some(passed) = subscriber.passes_over(&route.source, type_name)
+        {
+            parts.push(Err(Unrouted::PassedOver(Box::new(passed))));
+        }
+    }
 }
 
 fn without_handler<Db: InboxDatabase>(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use inbox_core::Passed;
 
-use crate::model::{Subscribed, Subscription, is_nearly, place};
+use crate::model::{Subscribed, Subscription, place};
 use crate::observe::Doubt;
 
 /// How many kinds of messages a sentence names.
@@ -27,11 +27,14 @@ pub(super) fn doubt(
     let (handler, subscription) = (place(&new.handler), &new.subscription);
     let kinds = BTreeSet::from_iter(kept.iter().map(|passed| kind(passed)));
     let kinds = Vec::from_iter(kinds.into_iter().take(NAMED)).join(", ");
-    let sign = kept
+    let dropped = kept
         .iter()
-        .find_map(|passed| evidence.sign(subscription, passed));
-    let verdict = match &sign {
-        Some(sign) => format!("{sign}, so that is likely a mistake."),
+        .find(|passed| evidence.shows_a_mistake(subscription, passed));
+    let verdict = match dropped {
+        Some(passed) => format!(
+            "It used to take {}, so that is likely a mistake.",
+            kind(passed)
+        ),
         None => "If that message is only rare, all is well.".to_owned(),
     };
     let keeping = if is_full {
@@ -44,31 +47,22 @@ pub(super) fn doubt(
             "The handler {handler} has processed no {subscription} yet, and its consumer passes over {kinds}. {verdict} \
              {keeping}: if you correct its `on` or `from`, what it has missed becomes dead letters to replay."
         ),
-        is_likely: sign.is_some(),
+        is_likely: dropped.is_some(),
     }
 }
 
 impl Evidence<'_> {
-    fn sign(&self, new: &Subscription, passed: &Passed) -> Option<String> {
+    fn shows_a_mistake(&self, new: &Subscription, passed: &Passed) -> bool {
         let (own, other) = (new.message_type.as_deref(), passed.message_type.as_deref());
-        let two = own.zip(other).filter(|(own, other)| own != other);
         let is_meant = |(own, other)| {
             self.distinct
                 .iter()
                 .any(|all| all.contains(own) && all.contains(other))
         };
-        if two.is_some_and(is_meant) {
-            None
-        } else if self
-            .former
+        self.former
             .iter()
             .any(|former| former.takes(&passed.source, other))
-        {
-            Some(format!("It used to take {}", kind(passed)))
-        } else {
-            let (own, other) = two.filter(|(own, other)| is_nearly(own, other))?;
-            Some(format!("`{own}` looks like a typo of `{other}`"))
-        }
+            && !own.zip(other).is_some_and(is_meant)
     }
 }
 

@@ -36,11 +36,6 @@ on_each_database! {
         charge(order, tx, id).await
     }
 
-    #[inbox_handler(consumer = "billing", on = "OrderPlcaed")]
-    async fn typo(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
-        charge(order, tx, id).await
-    }
-
     #[inbox_handler(consumer = "billing", on = ["Purchase", "OrderPlaced"], from = "orders")]
     async fn both_types(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         charge(order, tx, id).await
@@ -141,9 +136,9 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_delivery_waits_for_its_row_and_a_typo_needs_attention() {
+    async fn a_delivery_waits_for_its_row() {
         let shop = Shop::new().await;
-        let inbox = shop.with(typo::handler()).build().await.unwrap();
+        let inbox = shop.with(wrong_type::handler()).build().await.unwrap();
         Db::run(&shop.sandbox.pool, "ALTER TABLE inbox_passed_over RENAME TO away").await;
         shop.broker.publish("orders", order("m-1"));
         let (monitor, running) = (inbox.monitor(), Running::start(inbox));
@@ -152,10 +147,6 @@ on_each_database! {
         Db::run(&shop.sandbox.pool, "ALTER TABLE away RENAME TO inbox_passed_over").await;
         all_acked(&shop.broker).await;
         assert_eq!(shop.count("inbox_passed_over").await, 1);
-        eventually("the health tells", || async {
-            monitor.health().likely_misses.concat().contains("`OrderPlcaed` looks like a typo of `OrderPlaced`")
-        })
-        .await;
         running.stop().await;
     }
 }

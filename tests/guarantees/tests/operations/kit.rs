@@ -231,6 +231,31 @@ async fn misspelt(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<
     Ok(())
 }
 
+#[tokio::test]
+async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_ignored() {
+    for ignored in [None, Some("OrderPlaced")] {
+        let sandbox = sqlx::Postgres::fresh(2).await;
+        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
+            inbox
+                .register(postgres::inline::handler())
+                .register(misspelt::handler())
+                .ignore(ignored)
+        })
+        .await;
+        match (inbox.deliver(order("m-1")).await, ignored) {
+            (Outcome::DeadLetter(why), None) => assert!(
+                why.contains("takes `OrderPlcaed`; if that is a typo"),
+                "{why}"
+            ),
+            (outcome, _) => assert!(
+                outcome == Outcome::Processed && ignored.is_some(),
+                "{outcome:?}"
+            ),
+        }
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
+    }
+}
+
 #[inbox_handler(consumer = "stock", on = "OrderPacked")]
 async fn packed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
     Ok(())
