@@ -29,6 +29,9 @@ const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 /// After so many rows the connection goes back to the pool, and SQLite to the worker.
 const PAGE: u32 = 100;
 
+/// After so many dead letters the log says that more are coming.
+const PROGRESS: u64 = 5000;
+
 /// The subscriptions of one consumer that have processed a message. If it is lost, they are new again.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Proven(BTreeSet<Subscription>);
@@ -224,6 +227,13 @@ impl<Db: InboxDatabase> Review<Db> {
                 {
                     handler.counters.count(Event::DeadLetter);
                     missed += 1;
+                    if missed.is_multiple_of(PROGRESS) {
+                        tracing::info!(
+                            consumer,
+                            missed,
+                            "still making dead letters of what was passed over"
+                        );
+                    }
                 }
             }
             worker.rest().await;
