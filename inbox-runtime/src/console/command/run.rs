@@ -355,6 +355,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let done = done?;
         self.screen
             .say(&format!("Done: {}.", readable::line(&done.text)));
+        if plan.count == 0 && matches!(plan.act, Act::ReplayAll(_) | Act::DiscardAll(_)) {
+            self.screen.say("No open dead letter matches. Those with the reason `unknown_type` have no consumer; `inbox dead-letters list` shows all.");
+        }
         if let Act::Replay(number) | Act::ReplayAnyway(number) = plan.act {
             self.screen.say(&format!(
                 "See what became of it with `inbox dead-letters show {number}`."
