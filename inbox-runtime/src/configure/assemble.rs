@@ -38,7 +38,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
-    let consumers = config.consumers();
+    let (consumers, routing) = (config.consumers(), config.routing());
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -126,6 +126,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             interval,
             retentions.clone(),
             any_source.handlers.clone(),
+            routing,
         )
     });
     let purge = config
@@ -138,12 +139,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         });
     let review = (!cx.subscribers.is_empty()).then(|| {
         let routes = receivers.iter().map(|receiver| receiver.route.clone());
-        Review::new(
-            Arc::clone(&cx),
-            routes.collect(),
-            config.distinct_types,
-            news,
-        )
+        Review::new(Arc::clone(&cx), routes.collect(), news)
     });
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),

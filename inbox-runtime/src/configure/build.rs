@@ -15,7 +15,7 @@ use super::config::Config;
 use crate::inbox::Inbox;
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
-use crate::operate::identities::{self, HandlerIdentity};
+use crate::operate::history::History;
 use crate::operate::{inspect, migrate_tables};
 use crate::receive::{Demands, Storable};
 
@@ -34,7 +34,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                     Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
                 }
             }
-            problems.extend(changed_identities(&config, inspection).await);
+            problems.extend(check_changes(&config, inspection).await);
         }
         Err(of_database) => problems.extend_from_slice(of_database),
     }
@@ -90,7 +90,7 @@ async fn inspect_database<Db: InboxDatabase>(
         .map_err(|error| vec![not_inspected(&error)])
 }
 
-async fn changed_identities<Db: InboxDatabase>(
+async fn check_changes<Db: InboxDatabase>(
     config: &Config<Db>,
     inspection: &Inspection<Db>,
 ) -> Vec<String> {
@@ -98,8 +98,8 @@ async fn changed_identities<Db: InboxDatabase>(
     if findings.any(|finding| finding.severity == Severity::Problem) {
         return Vec::new();
     }
-    match HandlerIdentity::filed(&config.pool, &inspection.statements).await {
-        Ok(filed) => identities::changed(&Vec::from_iter(config.specs()), &filed, &config.afresh),
+    match History::read(&config.pool, &inspection.statements).await {
+        Ok(history) => checks::changes(config, &history),
         Err(error) => vec![not_inspected(&error)],
     }
 }

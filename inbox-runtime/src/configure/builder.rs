@@ -113,7 +113,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// Without it the start is refused if two consumers of a source name types that differ by up to two letters, or of which
     /// one is part of the other: with a typo in `on`, one consumer would miss what is acked for the other.
-    /// It also ends the alarm about a consumer that has changed from one of them to another, which is not sent yet.
     pub fn distinct_types<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         let types = types.into_iter().map(Into::into).collect();
         self.config.distinct_types.push(types);
@@ -127,6 +126,16 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// paths, from the first [report](Self::report_interval) after their first message.
     pub fn start_afresh(mut self, consumer: impl Into<String>) -> Self {
         self.config.afresh.insert(consumer.into());
+        self
+    }
+
+    /// Says that this consumer is meant to take less than before, or to be gone. Remove it after the deploy.
+    ///
+    /// Without it the start is refused if the last version had a handler for messages that only other consumers take now:
+    /// they would be acked, and this one would miss them. A rollback to a version that has run before needs nothing. Versions
+    /// are known from their first [report](Self::report_interval) on.
+    pub fn unsubscribe(mut self, consumer: impl Into<String>) -> Self {
+        self.config.unsubscribed.insert(consumer.into());
         self
     }
 

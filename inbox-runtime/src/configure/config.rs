@@ -13,6 +13,7 @@ use sqlx::Pool;
 use crate::model::{Settings, SharingLimits};
 use crate::observe::{StepHook, Traces};
 use crate::operate::PurgePolicy;
+use crate::operate::history::Routing;
 
 /// How many messages share a transaction by default.
 const SHARING: usize = 16;
@@ -34,6 +35,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) ignored: BTreeSet<String>,
     pub(super) distinct_types: Vec<BTreeSet<String>>,
     pub(super) afresh: BTreeSet<String>,
+    pub(super) unsubscribed: BTreeSet<String>,
     pub(super) tables: Tables,
     pub(super) migrate: bool,
     pub(super) concurrency: Option<usize>,
@@ -71,6 +73,7 @@ impl<Db: InboxDatabase> Config<Db> {
             ignored: BTreeSet::new(),
             distinct_types: Vec::new(),
             afresh: BTreeSet::new(),
+            unsubscribed: BTreeSet::new(),
             tables: Tables::default(),
             migrate: false,
             concurrency: None,
@@ -111,6 +114,11 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn consumers(&self) -> Vec<&'static str> {
         let names: BTreeSet<_> = self.specs().map(|spec| spec.consumer).collect();
         names.into_iter().collect()
+    }
+
+    pub(super) fn routing(&self) -> Routing {
+        let sources = self.sources.iter().map(|(name, _)| name.as_str());
+        Routing::of(sources, &Vec::from_iter(self.specs()))
     }
 
     /// By default all workers but one, which is left for the other consumers.

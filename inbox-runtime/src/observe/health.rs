@@ -32,9 +32,6 @@ pub struct Health {
     ///
     /// [`Monitor::relay`]: crate::Monitor::relay
     pub is_outbox_stuck: bool,
-    /// A sentence for each consumer that passes over a type which it used to take, while another has had no message
-    /// ([`keep_passed_over`](crate::InboxBuilder::keep_passed_over)).
-    pub likely_misses: Vec<String>,
     /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
     /// privilege, a dead letter that cannot be stored.
     pub fault: Option<String>,
@@ -49,7 +46,7 @@ impl Health {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, paused, failing, stuck, at fault or likely to miss messages, and from ten recent dead letters on.
+    /// Must somebody look? Yes if anything is down, paused, failing, stuck or at fault, and from ten recent dead letters on.
     /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
@@ -98,14 +95,13 @@ impl Health {
         let dead_letters = self.recent_dead_letters;
         if dead_letters >= TOO_MANY.into() {
             troubles.push(format!(
-                "{dead_letters} deliveries have ended in a dead letter lately"
+                "{dead_letters} deliveries have ended in a dead letter lately; a minute without one ends this"
             ));
         }
         if self.is_outbox_stuck {
             troubles
                 .push("the outbox has a dead letter, or a message that does not go out".to_owned());
         }
-        troubles.extend(self.likely_misses.iter().cloned());
         troubles.extend(self.fault.clone());
         troubles
     }

@@ -3,7 +3,6 @@
 mod alarm;
 mod clock;
 mod counts;
-mod doubt;
 mod event;
 mod health;
 mod metrics;
@@ -18,7 +17,6 @@ pub(crate) use alarm::{TOO_LONG, keep_watch};
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;
-pub(crate) use doubt::Doubt;
 pub(crate) use event::Event;
 pub(crate) use health::Watched;
 pub use health::{Condition, Health};

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
-use super::doubt::Doubt;
 use super::health::{Condition, Health, Watched};
 use super::metrics::{HAS_METRICS, SourceMeters, show_health};
 use super::relay::{RelayStatus, RelayWatch};
@@ -54,7 +53,8 @@ struct State {
     sources: Named<SourceWatch>,
     relay: Option<Arc<RelayWatch>>,
     fault: Mutex<Option<(Instant, String)>>,
-    doubts: Mutex<Vec<Doubt>>,
+    /// What is said of consumers that may be missing messages.
+    doubts: Mutex<Vec<String>>,
     stop: CancellationToken,
 }
 
@@ -125,7 +125,6 @@ impl Monitor {
             is_outbox_stuck: self
                 .relay()
                 .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
-            likely_misses: self.doubts(|doubt| doubt.is_likely),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
@@ -173,22 +172,15 @@ impl Monitor {
     }
 
     /// Shows these in place of the last ones, and logs those that are new.
-    pub(crate) fn show_doubts(&self, doubts: Vec<Doubt>) {
+    pub(crate) fn show_doubts(&self, doubts: Vec<String>) {
         let mut shown = lock(&self.0.doubts);
         let new = doubts.iter().filter(|doubt| !shown.contains(doubt));
-        new.for_each(Doubt::log);
+        new.for_each(|doubt| tracing::warn!("{doubt}"));
         *shown = doubts;
     }
 
-    /// What is said of the consumers that may be missing messages, with no sign that they are.
-    pub(crate) fn mere_doubts(&self) -> Vec<String> {
-        self.doubts(|doubt| !doubt.is_likely)
-    }
-
-    fn doubts(&self, is_meant: fn(&&Doubt) -> bool) -> Vec<String> {
-        let doubts = lock(&self.0.doubts);
-        let meant = doubts.iter().filter(is_meant);
-        meant.map(|doubt| doubt.text.clone()).collect()
+    pub(crate) fn doubts(&self) -> Vec<String> {
+        lock(&self.0.doubts).clone()
     }
 }
 

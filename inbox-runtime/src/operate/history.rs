@@ -1,4 +1,6 @@
-//! Under which consumer and id each handler has claimed messages. With another of either, every message is new to it.
+//! What earlier versions have filed about their handlers, for a start to compare itself with.
+//!
+//! Each document has a row of its own, which stays. So a rollback finds that it has run before.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use sqlx::{Connection as _, Pool};
 
 use crate::connection::ClosedUnlessDone;
-use crate::model::{LONGEST_RETENTION, place};
+use crate::model::{LONGEST_RETENTION, listens_to};
 
-/// One row for each that a handler has had, so a rollback finds its own.
+/// Under which consumer and id a handler has claimed messages.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandlerIdentity {
-    handler: String,
-    consumer: String,
-    id: String,
+    pub(crate) handler: String,
+    pub(crate) consumer: String,
+    pub(crate) id: String,
 }
 
 impl Report for HandlerIdentity {
@@ -22,66 +24,79 @@ impl Report for HandlerIdentity {
 }
 
 impl HandlerIdentity {
-    pub(super) fn of(spec: &HandlerSpec) -> Self {
+    pub(crate) fn of(spec: &HandlerSpec) -> Self {
         Self {
             handler: spec.name.to_owned(),
             consumer: spec.consumer.to_owned(),
             id: spec.id.to_string(),
         }
     }
+}
 
-    pub(super) async fn file<Db: InboxDatabase>(
-        &self,
-        rows: &mut ReportRows<'_, Db>,
-    ) -> sqlx::Result<()> {
-        // Together they may be longer than a name.
-        let hash =
-            PayloadHash::of(format!("{} {} {}", self.handler, self.consumer, self.id).as_bytes());
-        let name = String::from_iter(hash.as_bytes().iter().map(|byte| format!("{byte:02x}")));
-        rows.put(&name, self, LONGEST_RETENTION).await
-    }
+/// Who takes what in one process.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Routing(pub(crate) BTreeSet<Taker>);
 
-    /// All that are filed, the latest first.
-    pub(crate) async fn filed<Db: InboxDatabase>(
-        pool: &Pool<Db>,
-        statements: &Db::Statements,
-    ) -> sqlx::Result<Vec<Self>> {
-        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
-        // Behind a pooler only a transaction stays on one session.
-        let mut reading = conn.conn.begin().await?;
-        let filed = ReportRows::<Db>::new(&mut reading, statements)
-            .all(u32::MAX)
-            .await?;
-        reading.rollback().await?;
-        conn.done();
-        Ok(filed.into_iter().map(|filed| filed.report).collect())
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Taker {
+    pub(crate) source: String,
+    pub(crate) consumer: String,
+    pub(crate) handler: String,
+    /// Empty for all.
+    pub(crate) types: BTreeSet<String>,
+}
+
+impl Report for Routing {
+    const KIND: &'static str = "routing";
+}
+
+impl Routing {
+    pub(crate) fn of<'a>(sources: impl Iterator<Item = &'a str>, specs: &[HandlerSpec]) -> Self {
+        let takers = sources.flat_map(|source| {
+            let listeners = specs.iter().filter(move |spec| listens_to(spec, source));
+            listeners.map(move |spec| Taker {
+                source: source.to_owned(),
+                consumer: spec.consumer.to_owned(),
+                handler: spec.name.to_owned(),
+                types: spec.on.iter().map(|name| (*name).to_owned()).collect(),
+            })
+        });
+        Self(takers.collect())
     }
 }
 
-/// A problem for each handler that has only had other identities, unless its consumer is meant to start `afresh`.
-pub(crate) fn changed(
-    specs: &[HandlerSpec],
-    filed: &[HandlerIdentity],
-    afresh: &BTreeSet<String>,
-) -> Vec<String> {
-    let current = Vec::from_iter(specs.iter().map(HandlerIdentity::of));
-    let problem = |spec: &HandlerSpec| {
-        let mut own = filed.iter().filter(|filed| filed.handler == spec.name);
-        let former = own.clone().next()?;
-        if own.any(|filed| current.contains(filed)) || afresh.contains(spec.consumer) {
-            return None;
-        }
-        let (option, was, is) = match former.consumer == spec.consumer {
-            true => ("id", &former.id, spec.id.to_string()),
-            false => ("consumer", &former.consumer, spec.consumer.to_owned()),
-        };
-        Some(format!(
-            "{} has processed messages with `{option} = {was:?}`, and now has {is:?}: every message would be new to it, \
-             so one that comes again would be applied twice. Put {was:?} back; or, if the change is meant, stop the producers \
-             until the old version has finished everything, and deploy once with `.start_afresh({:?})`",
-            place(spec),
-            spec.consumer
-        ))
-    };
-    specs.iter().filter_map(problem).collect()
+/// Both lists have the latest first.
+#[derive(Default)]
+pub(crate) struct History {
+    pub(crate) identities: Vec<HandlerIdentity>,
+    pub(crate) routings: Vec<Routing>,
+}
+
+impl History {
+    pub(crate) async fn read<Db: InboxDatabase>(
+        pool: &Pool<Db>,
+        statements: &Db::Statements,
+    ) -> sqlx::Result<Self> {
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        // Behind a pooler only a transaction stays on one session.
+        let mut reading = conn.conn.begin().await?;
+        let mut rows = ReportRows::<Db>::new(&mut reading, statements);
+        let (identities, routings) = (rows.all(u32::MAX).await?, rows.all(u32::MAX).await?);
+        reading.rollback().await?;
+        conn.done();
+        Ok(Self {
+            identities: identities.into_iter().map(|filed| filed.report).collect(),
+            routings: routings.into_iter().map(|filed| filed.report).collect(),
+        })
+    }
+}
+
+/// Files a document under its hash.
+pub(super) async fn file<Db: InboxDatabase>(
+    rows: &mut ReportRows<'_, Db>,
+    document: &(impl Report + Sync),
+) -> sqlx::Result<()> {
+    let hash = PayloadHash::of(&serde_json::to_vec(document).unwrap_or_default());
+    let name = String::from_iter(hash.as_bytes().iter().map(|byte| format!("{byte:02x}")));
+    rows.put(&name, document, LONGEST_RETENTION).await
 }

@@ -3,7 +3,7 @@
 mod access;
 pub mod dead_letters;
 mod error;
-pub(crate) mod identities;
+pub(crate) mod history;
 mod inspect;
 mod migrate;
 #[cfg(feature = "dashboard")]

@@ -10,7 +10,7 @@ use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows}
 use tokio_util::sync::CancellationToken;
 
 use super::access::Access;
-use super::identities::HandlerIdentity;
+use super::history::{HandlerIdentity, Routing, file};
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::limited;
 use crate::model::{Context, LONGEST_RETENTION, Registered};
@@ -36,6 +36,8 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     retentions: Retentions,
     /// The handlers whose identity is still to be filed.
     unfiled: Vec<Arc<Registered<Db>>>,
+    /// Until it is filed.
+    routing: Option<Routing>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -48,12 +50,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
         interval: Duration,
         retentions: Retentions,
         handlers: Vec<Arc<Registered<Db>>>,
+        routing: Routing,
     ) -> Self {
         Self {
             cx,
             interval,
             retentions,
             unfiled: handlers,
+            routing: Some(routing),
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -106,15 +110,17 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
             }
         }
+        if let Some(routing) = &self.routing {
+            file(&mut rows, routing).await?;
+            self.routing = None;
+        }
         // One that has had no message can be corrected freely.
         while let Some(at) = self
             .unfiled
             .iter()
             .position(|handler| handler.counters.has_succeeded())
         {
-            HandlerIdentity::of(&self.unfiled[at].spec)
-                .file(&mut rows)
-                .await?;
+            file(&mut rows, &HandlerIdentity::of(&self.unfiled[at].spec)).await?;
             self.unfiled.swap_remove(at);
         }
         rows.put(
@@ -154,7 +160,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
             troubles: health.troubles(),
-            doubts: self.cx.monitor.mere_doubts(),
+            doubts: self.cx.monitor.doubts(),
             ..report
         }
     }

@@ -22,7 +22,7 @@ pub(crate) struct ProcessReport {
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
     pub(crate) troubles: Vec<String>,
-    /// Of consumers that may be missing messages, with no sign that they are.
+    /// Of consumers that may be missing messages.
     pub(crate) doubts: Vec<String>,
     /// What happened in this minute. Messages that no handler takes have an empty name.
     pub(crate) consumers: BTreeMap<String, Figures>,

@@ -1,6 +1,7 @@
 //! What is wrong with a configuration, as far as no server has to be asked. One sentence each, with the remedy.
 
 mod answers;
+mod changes;
 mod handlers;
 mod limits;
 mod sources;
@@ -11,6 +12,7 @@ use self::sources::SourceFacts;
 use super::config::Config;
 use crate::model::{list, place};
 use crate::operate::PurgePolicy;
+use crate::operate::history::History;
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let settings = &config.settings;
@@ -65,6 +67,16 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         handlers::retries(&specs, &settings.retry),
         limits::times(settings),
         contradictions(config, &specs),
+    ]
+    .concat()
+}
+
+/// What is wrong with a configuration after those that have run before.
+pub(super) fn changes<Db: InboxDatabase>(config: &Config<Db>, history: &History) -> Vec<String> {
+    let specs = Vec::from_iter(config.specs());
+    [
+        changes::identities(&specs, history, &config.afresh),
+        changes::subscriptions(&config.routing(), history, &config.unsubscribed),
     ]
     .concat()
 }

@@ -6,7 +6,6 @@
 //!                                                 └► it is still new: a doubt, for people
 //! ```
 
-mod doubt;
 mod keep;
 mod missed;
 mod review;

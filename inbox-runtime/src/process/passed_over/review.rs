@@ -11,12 +11,12 @@ use inbox_core::{InboxDatabase, Passed, PassedOverRows, Report, ReportRows};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::doubt::{Evidence, doubt};
 use super::missed::make_dead_letter;
 use crate::model::{
-    Context, LONGEST_RETENTION, Registered, Retry, Route, Subscriber, Subscription,
+    Context, LONGEST_RETENTION, Registered, Retry, Route, Subscribed, Subscriber, Subscription,
+    place,
 };
-use crate::observe::{Doubt, Event};
+use crate::observe::Event;
 use crate::operate::Access;
 use crate::process::worker::{Worker, statement};
 
@@ -33,7 +33,7 @@ const PAGE: u32 = 100;
 const PROGRESS: u64 = 5000;
 
 /// The subscriptions of one consumer that have processed a message. If it is lost, they are new again.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Proven(BTreeSet<Subscription>);
 
 impl Report for Proven {
@@ -50,7 +50,6 @@ enum Fate<'r, Db: InboxDatabase> {
 pub(crate) struct Review<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     routes: Vec<Route<Db>>,
-    distinct_types: Vec<BTreeSet<String>>,
     news: Arc<Notify>,
 }
 
@@ -58,15 +57,9 @@ impl<Db: InboxDatabase> Review<Db> {
     pub(crate) const fn new(
         cx: Arc<Context<Db>>,
         routes: Vec<Route<Db>>,
-        distinct_types: Vec<BTreeSet<String>>,
         news: Arc<Notify>,
     ) -> Self {
-        Self {
-            cx,
-            routes,
-            distinct_types,
-            news,
-        }
+        Self { cx, routes, news }
     }
 
     pub(crate) async fn run(self) {
@@ -93,7 +86,7 @@ impl<Db: InboxDatabase> Review<Db> {
         for subscriber in &self.cx.subscribers {
             let proven = filed.entry(subscriber.consumer.to_owned()).or_default();
             subscriber.note_proven(&proven.0);
-            doubts.extend(self.doubts(subscriber, proven, &counts));
+            doubts.extend(doubts_of(subscriber, &counts));
         }
         self.cx.monitor.show_doubts(doubts);
         for subscriber in &self.cx.subscribers {
@@ -125,14 +118,12 @@ impl<Db: InboxDatabase> Review<Db> {
 
     /// Tells other processes, and the next start. What they overwrite, the next look adds again.
     async fn file_proven(&self, subscriber: &Subscriber, before: &Proven) -> sqlx::Result<()> {
-        let mut proven = Proven(subscriber.proven());
-        // A new one may be a misspelling of a former one.
-        if subscriber.new_ones().next().is_some() {
-            proven.0.extend(before.0.iter().cloned());
-        }
-        if proven == *before {
+        let proven = Proven(subscriber.proven());
+        if proven.0.is_subset(&before.0) {
             return Ok(());
         }
+        // With those of other versions, which may run beside this one.
+        let proven = Proven(&proven.0 | &before.0);
         let access = Access::of(&self.cx);
         let (_turn, mut conn) = self.cx.turn_with(access.connection()).await?;
         let mut reports = ReportRows::<Db>::new(conn.get(), access.statements());
@@ -140,34 +131,6 @@ impl<Db: InboxDatabase> Review<Db> {
             .put(subscriber.consumer, &proven, LONGEST_RETENTION)
             .await?;
         conn.finish().await
-    }
-
-    /// One for each new subscription that has rows. It also learns how many.
-    fn doubts(
-        &self,
-        subscriber: &Subscriber,
-        proven: &Proven,
-        counts: &[(Passed, u64)],
-    ) -> Vec<Doubt> {
-        let evidence = Evidence {
-            former: &proven.0,
-            distinct: &self.distinct_types,
-        };
-        let mut doubts = Vec::new();
-        for new in subscriber.new_ones() {
-            let its = counts.iter().filter(|(passed, _)| {
-                passed.consumer == subscriber.consumer
-                    && Subscription::behind(passed).contains(&new.subscription)
-            });
-            let (kept, counts): (Vec<_>, Vec<u64>) =
-                its.map(|(passed, count)| (passed, count)).unzip();
-            let count = counts.iter().sum();
-            new.kept.store(count, Ordering::Relaxed);
-            doubts.extend(
-                (count > 0).then(|| doubt(new, &kept, count >= subscriber.most, &evidence)),
-            );
-        }
-        doubts
     }
 
     fn fate(&self, subscriber: &Subscriber, passed: &Passed) -> Fate<'_, Db> {
@@ -248,4 +211,39 @@ impl<Db: InboxDatabase> Review<Db> {
         }
         Ok(())
     }
+}
+
+/// A sentence for each new subscription that has rows. It also learns how many.
+fn doubts_of(subscriber: &Subscriber, counts: &[(Passed, u64)]) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for new in subscriber.new_ones() {
+        let its = counts.iter().filter(|(passed, _)| {
+            passed.consumer == subscriber.consumer
+                && Subscription::behind(passed).contains(&new.subscription)
+        });
+        let (kept, counts): (Vec<_>, Vec<u64>) = its.map(|(passed, count)| (passed, count)).unzip();
+        let count = counts.iter().sum();
+        new.kept.store(count, Ordering::Relaxed);
+        doubts.extend((count > 0).then(|| doubt(new, &kept, count >= subscriber.most)));
+    }
+    doubts
+}
+
+fn doubt(new: &Subscribed, kept: &[&Passed], is_full: bool) -> String {
+    let kinds = BTreeSet::from_iter(kept.iter().map(|passed| {
+        let name = passed.message_type.as_deref().unwrap_or("(no type)");
+        format!("`{name}` from `{}`", passed.source)
+    }));
+    format!(
+        "The handler {} has processed no {} yet, while its consumer passes over {}. If its messages are only rare, all is \
+         well. Else correct its `on` or `from`: what it has missed is kept, and then becomes dead letters to replay.{}",
+        place(&new.handler),
+        new.subscription,
+        Vec::from_iter(kinds.into_iter().take(3)).join(", "),
+        if is_full {
+            " No more are kept from now on (`keep_passed_over`)."
+        } else {
+            ""
+        },
+    )
 }

@@ -59,6 +59,7 @@ on_each_database! {
                 .serve(archive::handler())
                 .serve(billing)
                 .poll_interval(Duration::from_millis(20))
+                .report_interval(None) // Or the start would know that a handler has changed.
         }
 
         /// Starts a version, and waits until these orders are acked.
@@ -83,27 +84,21 @@ on_each_database! {
     async fn what_a_wrong_type_or_source_has_missed_is_replayed_after_the_correction() {
         let shop = Shop::new().await;
         let (_, running) = shop.deploy(shop.with(charge::handler()), &["before"]).await;
-        shop.until(2, "inbox_reports WHERE kind = 'subscriptions'").await;
         running.stop().await;
 
         for (version, id) in [(shop.with(wrong_type::handler()), "m-1"), (shop.with(wrong_source::handler()), "m-2")] {
-            let (monitor, running) = shop.deploy(version, &[id, "before", id]).await;
-            eventually("the health tells", || async {
-                monitor.health().troubles().concat().contains("It used to take `OrderPlaced` from `orders`")
-            })
-            .await;
+            let (_, running) = shop.deploy(version, &[id, "before", id]).await;
             running.stop().await;
         }
         assert_eq!(shop.count("inbox_passed_over").await, 6);
 
-        let (monitor, running) = shop.deploy(shop.with(charge::handler()), &[]).await;
+        let (_, running) = shop.deploy(shop.with(charge::handler()), &[]).await;
         shop.until(0, "inbox_passed_over").await;
         assert_eq!(shop.sandbox.dead_letters().await, ["missed"; 2], "one for each message that it has not had");
         assert_eq!(shop.sandbox.ledger_total().await, 1, "a person decides");
         let letters = DeadLetters::open(shop.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await.unwrap();
         shop.until(3, "ledger").await;
-        assert_eq!(monitor.health().likely_misses, [""; 0]);
         running.stop().await;
         for id in ["before", "m-1", "m-2"] {
             assert_eq!(shop.sandbox.ledger_rows(id).await, 1, "{id}");

@@ -14,6 +14,21 @@ use crate::scene::{
 
 on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_consumer_that_is_no_longer_registered_refuses_the_start_until_that_is_meant() {
+        let scene = Scene::<Db>::new().await;
+        let both = scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT));
+        let running = start(both.report_interval(SECOND / 10)).await;
+        scene.deliver(&["a-1"]).await;
+        let filed = || Db::number(&scene.sandbox.pool, "SELECT count(*) FROM inbox_reports WHERE kind IN ('handler', 'routing')");
+        eventually("both are filed", || async { filed().await == 3 }).await;
+        running.stop().await;
+        let refusal = scene.inbox(STORED).build().await.unwrap_err().to_string();
+        assert!(refusal.contains("`audit` took all messages from `orders`"), "{refusal}");
+        scene.inbox(STORED).unsubscribe("audit").build().await.unwrap();
+        scene.worker(STORED).build().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_may_change_its_mode_but_not_its_consumer_or_id() {
         let scene = Scene::<Db>::new().await;
         let misspelt = HandlerSpec::new("biling", INLINE.name);
