@@ -250,6 +250,9 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
                 (true, _) => State("open", false),
                 (false, Some(true)) => State("replayed and processed", true),
                 (false, Some(false)) => Cell::text("replayed, and waits for its handler"),
+                (false, None) if entry.message_id.is_none() => {
+                    Cell::text("replayed; if that fails, it gets a new number")
+                }
                 (false, None) => Cell::text("replayed"),
             },
             Cell::text(&entry.reason),
@@ -274,6 +277,10 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     match entry.reason.parse() {
         Ok(R::InvalidId) => {
             "If it has an id elsewhere, correct the handler's `id`, then replay it. Else have it sent again with one, and discard this."
+        }
+        Ok(R::UnknownType) if entry.message_type.is_none() => {
+            "Its producer has set no type where the source reads it: the guide's chapter on producers has the place for each \
+             broker. Have it sent again with one, then discard this."
         }
         Ok(R::UnknownType) => "Deploy a handler that takes its type, then replay it.",
         Ok(R::Missed) => {
