@@ -8,7 +8,7 @@ use super::attempts::Attempts;
 use super::recovery::Recovery;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
-use super::subscriber::Subscriber;
+use super::subscriber::{Subscriber, listens_to, takes_type};
 use crate::observe::Counters;
 
 pub(crate) struct Registered<Db: InboxDatabase> {
@@ -30,16 +30,6 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) subscriber: Option<Arc<Subscriber>>,
     /// For the warning that its `order_by` has found nothing.
     pub(crate) first_without_key: Once,
-}
-
-/// Whether a handler takes messages of this source.
-pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
-    spec.from.is_empty() || spec.from.contains(&source)
-}
-
-/// Whether a handler takes messages of this type.
-pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
-    spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
 }
 
 /// The one handler of a message that waited in the database for a consumer. Its source only decides among several,

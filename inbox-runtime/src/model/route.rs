@@ -9,8 +9,9 @@ use inbox_core::{
     OrderBy,
 };
 
-use super::handler::{Registered, listens_to, takes_type};
+use super::handler::Registered;
 use super::place;
+use super::subscriber::{listens_to, takes_type};
 use super::typos::is_nearly;
 use crate::observe::Counters;
 

@@ -12,7 +12,15 @@ use inbox_core::{Envelope, HandlerSpec, Passed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::handler::listens_to;
+/// Whether a handler takes messages of this source.
+pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
+    spec.from.is_empty() || spec.from.contains(&source)
+}
+
+/// Whether a handler takes messages of this type.
+pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
+    spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
+}
 
 /// One name of a handler's `from` with one of its `on`. `None` stands for any.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
