@@ -3,11 +3,17 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 pub(crate) use inbox_core::ClosedUnlessDone;
-use sqlx::{Database, Pool};
+use inbox_core::InboxDatabase;
+use sqlx::{Connection as _, Database, Pool};
 
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
+
+/// How many messages one insert takes, and how many bytes of several. MySQL limits a statement's size.
+pub(crate) const MOST_PER_INSERT: usize = 256;
+pub(crate) const MOST_BYTES_PER_INSERT: usize = 1 << 20;
 
 /// After so long without work a connection returns to the pool. Preparing the next one takes longer than a message.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
@@ -20,6 +26,25 @@ pub(crate) async fn limited<T>(
 ) -> Result<T, sqlx::Error> {
     let answer = tokio::time::timeout(limit, statements).await;
     answer.unwrap_or_else(|_| Err(timed_out(what)))
+}
+
+/// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to
+/// the same session.
+pub(crate) async fn read<'a, Db: InboxDatabase, T>(
+    pool: &Pool<Db>,
+    statements: &'a Db::Statements,
+    // The double reference tells the compiler that what the closure borrows outlives the future.
+    queries: impl for<'c> FnOnce(
+        &'c mut Db::Connection,
+        &'c &'a Db::Statements,
+    ) -> BoxFuture<'c, sqlx::Result<T>>,
+) -> sqlx::Result<T> {
+    let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+    let mut reading = conn.conn.begin().await?;
+    let answer = queries(&mut reading, &statements).await?;
+    reading.rollback().await?;
+    conn.done();
+    Ok(answer)
 }
 
 /// When a connection that is taken now returns to the pool, however busy it is. Only there is one closed for its age,

@@ -8,11 +8,11 @@ use inbox_core::{
     ErrorClass, InboxDatabase, Inspection, Isolation, Layout, Requisites, RowKey, Scan, Session,
     Severity, StoredRows, Tables, TransactionOptions,
 };
-use sqlx::{Connection as _, Pool};
+use sqlx::Pool;
 use sqlx_core::transaction::TransactionManager as _;
 
 use super::error::{OperatorError, Subject};
-use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
+use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, read};
 use crate::model::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
@@ -131,22 +131,15 @@ impl<Db: InboxDatabase> Access<Db> {
         Ok(Plain { conn, is_pinned })
     }
 
-    /// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to
-    /// the same session.
+    /// Runs queries that change nothing.
     pub(super) async fn read<'a, T>(
         &'a self,
-        // The double reference tells the compiler that what the closure borrows outlives the future.
         queries: impl for<'c> FnOnce(
             &'c mut Db::Connection,
             &'c &'a Db::Statements,
         ) -> BoxFuture<'c, sqlx::Result<T>>,
     ) -> Result<T, OperatorError> {
-        let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
-        let mut reading = conn.conn.begin().await?;
-        let answer = queries(&mut reading, &self.statements()).await?;
-        reading.rollback().await?;
-        conn.done();
-        Ok(answer)
+        Ok(read(&self.pool, self.statements(), queries).await?)
     }
 
     /// Like [`read`](Self::read), for the stored messages.

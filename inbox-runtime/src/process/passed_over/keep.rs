@@ -2,29 +2,29 @@
 
 use inbox_core::{Envelope, InboxDatabase, Passed};
 
+use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
 use crate::model::{Finished, Job, Retry, Unrouted};
 use crate::process::worker::{Jobs, Worker, record, storing};
 use crate::wait::Taken;
 
 const KEEPING: &str = "keeping a message that was passed over";
 
-/// How many one insert takes, and how many bytes of several. MySQL limits a statement's size.
-const MOST: usize = 256;
-const MOST_BYTES: usize = 1 << 20;
-
 /// Keeps a message, and those that wait behind it for the same.
 pub(crate) async fn keep<Db: InboxDatabase>(
     worker: &mut Worker<'_, Db>,
     first: Taken<Job<Db>>,
 ) -> Jobs<Db> {
-    let (queue, limit) = (&worker.cx.queue, first.group_limit.unwrap_or(MOST));
+    let (queue, limit) = (
+        &worker.cx.queue,
+        first.group_limit.unwrap_or(MOST_PER_INSERT),
+    );
     let mut bytes = first.envelope.payload.len();
     let mut jobs = Jobs::from_buf([first]);
     while jobs.len() < limit
         && let Some(job) = queue.try_take_more(worker.number)
     {
         bytes += job.envelope.payload.len();
-        if passed(&job).is_none() || !job.is_fresh() || bytes > MOST_BYTES {
+        if passed(&job).is_none() || !job.is_fresh() || bytes > MOST_BYTES_PER_INSERT {
             queue.put_back(job);
             break;
         }

@@ -10,12 +10,9 @@ use inbox_core::{
     Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, MessageId, Received, WaitingMessage,
 };
 
+use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
 use crate::model::{Job, Registered, Status};
 use crate::process::worker::Refusal;
-
-/// How many messages one insert takes, and how many bytes of several. MySQL limits a statement's size.
-const MOST: usize = 256;
-const MOST_BYTES: usize = 1 << 20;
 
 /// Where a message goes in the table.
 pub(super) struct Place<Db: InboxDatabase> {
@@ -110,8 +107,8 @@ impl<Db: InboxDatabase> Line<Db> {
             let may_go =
                 job.take_turn() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
             let fits = may_go
-                && ids.len() < *most.get_or_insert(job.group_limit.unwrap_or(MOST))
-                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MOST_BYTES);
+                && ids.len() < *most.get_or_insert(job.group_limit.unwrap_or(MOST_PER_INSERT))
+                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MOST_BYTES_PER_INSERT);
             if fits {
                 bytes += job.envelope.payload.len();
             } else {
