@@ -38,7 +38,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
-    let (consumers, routing) = (config.consumers(), config.routing());
+    let (consumers, version) = (config.consumers(), config.version());
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -120,15 +120,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         retentions.keep_everything();
     }
     let interval = cx.settings.report_interval;
-    let reporter = interval.map(|interval| {
-        Reporter::new(
-            Arc::clone(&cx),
-            interval,
-            retentions.clone(),
-            any_source.handlers.clone(),
-            routing,
-        )
-    });
+    let reporter = interval
+        .map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone(), version));
     let purge = config
         .purge
         .filter(|_| !retentions.0.is_empty())
@@ -137,7 +130,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
             policy,
             retentions,
         });
-    let review = (!cx.subscribers.is_empty()).then(|| {
+    let keeps = cx.subscribers.iter().any(|subscriber| subscriber.most > 0);
+    let review = keeps.then(|| {
         let routes = receivers.iter().map(|receiver| receiver.route.clone());
         Review::new(Arc::clone(&cx), routes.collect(), news)
     });
@@ -154,12 +148,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
     })
 }
 
-/// None for a consumer that is alone: what it does not take is a dead letter.
 fn subscribers<Db: InboxDatabase>(config: &Config<Db>, news: &Arc<Notify>) -> Vec<Arc<Subscriber>> {
-    let (consumers, most) = (config.consumers(), config.settings.keep_passed_over);
-    if consumers.len() < 2 || most == 0 {
-        return Vec::new();
-    }
+    let consumers = config.consumers();
+    // What a consumer that is alone does not take is a dead letter.
+    let most = match consumers.len() {
+        1 => 0,
+        _ => config.settings.keep_passed_over,
+    };
     let specs = Vec::from_iter(config.specs());
     let subscriber = |name| Subscriber::new(name, &specs, most.into(), Arc::clone(news));
     consumers
@@ -239,7 +234,7 @@ fn register<Db: InboxDatabase>(
         subscriber: subscribers
             .iter()
             .find(|subscriber| subscriber.consumer == spec.consumer)
-            .cloned(),
+            .cloned()?,
         first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE

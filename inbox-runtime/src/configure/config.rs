@@ -10,10 +10,10 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
-use crate::model::{Settings, SharingLimits};
+use crate::model::{Settings, SharingLimits, Taker};
 use crate::observe::{StepHook, Traces};
 use crate::operate::PurgePolicy;
-use crate::operate::history::Routing;
+use crate::operate::history::Version;
 
 /// How many messages share a transaction by default.
 const SHARING: usize = 16;
@@ -116,9 +116,11 @@ impl<Db: InboxDatabase> Config<Db> {
         names.into_iter().collect()
     }
 
-    pub(super) fn routing(&self) -> Routing {
-        let sources = self.sources.iter().map(|(name, _)| name.as_str());
-        Routing::of(sources, &Vec::from_iter(self.specs()))
+    pub(super) fn version(&self) -> Version {
+        Version {
+            sources: self.sources.iter().map(|(name, _)| name.clone()).collect(),
+            takers: self.specs().flat_map(Taker::all_of).collect(),
+        }
     }
 
     /// By default all workers but one, which is left for the other consumers.

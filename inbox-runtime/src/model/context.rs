@@ -41,7 +41,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// To the task that stores messages. The prefetch of their sources is its bound.
     pub(crate) to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
-    /// One for each consumer; none if nothing that they pass over is kept.
+    /// One for each consumer.
     pub(crate) subscribers: Vec<Arc<Subscriber>>,
     /// Where there is no relay: for the one warning that says so.
     pub(crate) without_relay: Option<Once>,

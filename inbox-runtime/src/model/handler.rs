@@ -26,8 +26,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) recovery: Recovery,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
-    /// Its consumer, if what that passes over may be kept.
-    pub(crate) subscriber: Option<Arc<Subscriber>>,
+    /// Its consumer.
+    pub(crate) subscriber: Arc<Subscriber>,
     /// For the warning that its `order_by` has found nothing.
     pub(crate) first_without_key: Once,
 }

@@ -30,6 +30,6 @@ pub use retry::RetryPolicy;
 pub(crate) use route::Route;
 pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
 pub(crate) use sharing::{Sharing, SharingLimits};
-pub(crate) use subscriber::{Subscribed, Subscriber, Subscription, listens_to};
+pub(crate) use subscriber::{Subscribed, Subscriber, Subscription, Taker, listens_to};
 pub(crate) use typos::resemble;
 pub(crate) use wording::{in_words, list, out_of_range, place};

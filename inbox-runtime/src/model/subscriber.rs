@@ -3,7 +3,7 @@
 //! A wrong `on` or `from` looks like a rare type, and while another consumer takes the messages they are acked. So until
 //! each of its subscriptions has processed a message, what a consumer passes over is kept (`process/passed_over`).
 
-use std::collections::BTreeSet;
+use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -25,13 +25,13 @@ pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
 /// One name of a handler's `from` with one of its `on`. `None` stands for any.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Subscription {
-    source: Option<String>,
+    pub(crate) source: Option<String>,
     #[serde(rename = "type")]
     pub(crate) message_type: Option<String>,
 }
 
 impl Subscription {
-    fn all_of(spec: &HandlerSpec) -> impl Iterator<Item = Self> {
+    fn all_of(spec: HandlerSpec) -> impl Iterator<Item = Self> {
         let names = |given: &'static [&str]| {
             let named = given.iter().map(|name| Some((*name).to_owned()));
             named.chain(given.is_empty().then_some(None))
@@ -58,7 +58,7 @@ impl Subscription {
         self.has_source(source) || self.has_type(message_type)
     }
 
-    fn has_source(&self, source: &str) -> bool {
+    pub(crate) fn has_source(&self, source: &str) -> bool {
         self.source.as_deref().is_none_or(|own| own == source)
     }
 
@@ -80,18 +80,48 @@ impl fmt::Display for Subscription {
     }
 }
 
+/// A subscription with all else that a deploy can change about it, as later versions read it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Taker {
+    /// The path of the function.
+    pub(crate) handler: String,
+    pub(crate) consumer: String,
+    /// Where it finds the id of a message.
+    pub(crate) id: String,
+    pub(crate) subscription: Subscription,
+}
+
+impl Taker {
+    pub(crate) fn all_of(spec: HandlerSpec) -> impl Iterator<Item = Self> {
+        Subscription::all_of(spec).map(move |subscription| Self {
+            handler: spec.name.to_owned(),
+            consumer: spec.consumer.to_owned(),
+            id: spec.id.to_string(),
+            subscription,
+        })
+    }
+
+    /// Whether one consumer takes the same with both, whatever their functions are called.
+    pub(crate) fn takes_the_same_as(&self, other: &Self) -> bool {
+        self.consumer == other.consumer && self.subscription == other.subscription
+    }
+}
+
 pub(crate) struct Subscriber {
     pub(crate) consumer: &'static str,
     subscriptions: Vec<Subscribed>,
-    /// How many messages are kept for one subscription.
+    /// How many messages are kept for one subscription; 0 for none.
     pub(crate) most: u64,
     /// Wakes the review.
     news: Arc<Notify>,
 }
 
 pub(crate) struct Subscribed {
-    pub(crate) subscription: Subscription,
+    pub(crate) taker: Taker,
     pub(crate) handler: HandlerSpec,
+    /// It has processed a message in this process.
+    is_proven: AtomicBool,
+    /// Messages are kept for it.
     is_new: AtomicBool,
     /// How many messages are kept for it, as far as this process knows.
     pub(crate) kept: AtomicU64,
@@ -111,14 +141,16 @@ impl Subscriber {
         let is_shared = |source: &str| others.iter().any(|spec| listens_to(spec, source));
         let mut subscriptions = Vec::new();
         for handler in own {
-            subscriptions.extend(
-                Subscription::all_of(&handler).map(|subscription| Subscribed {
-                    is_new: subscription.source.as_deref().is_none_or(is_shared).into(),
-                    subscription,
+            subscriptions.extend(Taker::all_of(handler).map(|taker| {
+                let source = taker.subscription.source.as_deref();
+                Subscribed {
+                    is_new: (most > 0 && source.is_none_or(is_shared)).into(),
+                    is_proven: false.into(),
+                    taker,
                     handler,
                     kept: 0.into(),
-                }),
-            );
+                }
+            }));
         }
         Self {
             consumer,
@@ -133,13 +165,13 @@ impl Subscriber {
         let mut kept_for = Vec::new();
         for new in self
             .new_ones()
-            .filter(|new| new.subscription.nearly_takes(source, message_type))
+            .filter(|new| new.taker.subscription.nearly_takes(source, message_type))
         {
             let count = new.kept.fetch_add(1, Relaxed) + 1;
             if count == 1 || count == self.most {
                 self.news.notify_one();
             }
-            kept_for.extend((count <= self.most).then_some(&new.subscription));
+            kept_for.extend((count <= self.most).then_some(&new.taker.subscription));
         }
         kept_for.first()?;
         Some(Passed {
@@ -152,23 +184,25 @@ impl Subscriber {
 
     /// Only a success counts: a wrong name may bring messages too, and those fail.
     pub(crate) fn note_processed(&self, source: &str, envelope: &Envelope) {
-        for new in self.new_ones() {
-            if new
-                .subscription
-                .takes(source, envelope.type_name().as_deref())
+        let type_name = LazyCell::new(|| envelope.type_name());
+        for one in &self.subscriptions {
+            if !one.is_proven.load(Relaxed)
+                && one.taker.subscription.takes(source, type_name.as_deref())
             {
-                new.is_new.store(false, Relaxed);
+                one.is_proven.store(true, Relaxed);
+                one.is_new.store(false, Relaxed);
                 self.news.notify_one();
             }
         }
     }
 
     /// These have processed a message in another process, or before the start.
-    pub(crate) fn note_proven(&self, proven: &BTreeSet<Subscription>) {
-        let known = self
-            .new_ones()
-            .filter(|new| proven.contains(&new.subscription));
-        known.for_each(|known| known.is_new.store(false, Relaxed));
+    pub(crate) fn note_proven(&self, proven: &[Taker]) {
+        for new in self.new_ones() {
+            if proven.iter().any(|old| old.takes_the_same_as(&new.taker)) {
+                new.is_new.store(false, Relaxed);
+            }
+        }
     }
 
     pub(crate) fn new_ones(&self) -> impl Iterator<Item = &Subscribed> {
@@ -177,19 +211,17 @@ impl Subscriber {
             .filter(|one| one.is_new.load(Relaxed))
     }
 
-    /// Its subscriptions that are not new.
-    pub(crate) fn proven(&self) -> BTreeSet<Subscription> {
-        let proven = self
-            .subscriptions
-            .iter()
-            .filter(|one| !one.is_new.load(Relaxed));
-        proven.map(|one| one.subscription.clone()).collect()
+    /// What has processed a message in this process.
+    pub(crate) fn proven(&self) -> impl Iterator<Item = Taker> {
+        let all = self.subscriptions.iter();
+        all.filter(|one| one.is_proven.load(Relaxed))
+            .map(|one| one.taker.clone())
     }
 
     pub(crate) fn has(&self, subscription: &Subscription) -> bool {
         self.subscriptions
             .iter()
-            .any(|one| one.subscription == *subscription)
+            .any(|one| one.taker.subscription == *subscription)
     }
 }
 

@@ -98,12 +98,6 @@ impl Counters {
         }
     }
 
-    /// Whether a message was processed or stored.
-    pub(crate) fn has_succeeded(&self) -> bool {
-        let counts = Counts::sum([self].into_iter());
-        counts.processed + counts.stored > 0
-    }
-
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].fetch_add(1, Relaxed);
         self.meters.count(event);

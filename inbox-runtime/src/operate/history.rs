@@ -1,75 +1,40 @@
-//! What earlier versions have filed about their handlers, for a start to compare itself with.
+//! What earlier versions have filed about their handlers: what they took, and which of that has worked.
 //!
-//! Each document has a row of its own, which stays. So a rollback finds that it has run before.
+//! Each document has a row of its own, which stays. So nobody overwrites another's, and a rollback finds that it has run.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use inbox_core::{HandlerSpec, InboxDatabase, PayloadHash, Report, ReportRows};
+use inbox_core::{InboxDatabase, PayloadHash, Report, ReportRows};
 use serde::{Deserialize, Serialize};
-use sqlx::{Connection as _, Pool};
+use sqlx::Pool;
 
-use crate::connection::ClosedUnlessDone;
-use crate::model::{LONGEST_RETENTION, listens_to};
-
-/// Under which consumer and id a handler has claimed messages.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HandlerIdentity {
-    pub(crate) handler: String,
-    pub(crate) consumer: String,
-    pub(crate) id: String,
-}
-
-impl Report for HandlerIdentity {
-    const KIND: &'static str = "handler";
-}
-
-impl HandlerIdentity {
-    pub(crate) fn of(spec: &HandlerSpec) -> Self {
-        Self {
-            handler: spec.name.to_owned(),
-            consumer: spec.consumer.to_owned(),
-            id: spec.id.to_string(),
-        }
-    }
-}
+use crate::connection::read;
+use crate::model::{LONGEST_RETENTION, Subscriber, Taker};
 
 /// Who takes what in one process.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Routing(pub(crate) BTreeSet<Taker>);
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Taker {
-    pub(crate) source: String,
-    pub(crate) consumer: String,
-    pub(crate) handler: String,
-    /// Empty for all.
-    pub(crate) types: BTreeSet<String>,
+pub(crate) struct Version {
+    pub(crate) sources: BTreeSet<String>,
+    pub(crate) takers: BTreeSet<Taker>,
 }
 
-impl Report for Routing {
-    const KIND: &'static str = "routing";
+impl Report for Version {
+    const KIND: &'static str = "version";
 }
 
-impl Routing {
-    pub(crate) fn of<'a>(sources: impl Iterator<Item = &'a str>, specs: &[HandlerSpec]) -> Self {
-        let takers = sources.flat_map(|source| {
-            let listeners = specs.iter().filter(move |spec| listens_to(spec, source));
-            listeners.map(move |spec| Taker {
-                source: source.to_owned(),
-                consumer: spec.consumer.to_owned(),
-                handler: spec.name.to_owned(),
-                types: spec.on.iter().map(|name| (*name).to_owned()).collect(),
-            })
-        });
-        Self(takers.collect())
-    }
+/// A taker that has processed a message.
+#[derive(Serialize, Deserialize)]
+struct Proven(Taker);
+
+impl Report for Proven {
+    const KIND: &'static str = "proven";
 }
 
 /// Both lists have the latest first.
-#[derive(Default)]
 pub(crate) struct History {
-    pub(crate) identities: Vec<HandlerIdentity>,
-    pub(crate) routings: Vec<Routing>,
+    pub(crate) versions: Vec<Version>,
+    pub(crate) proven: Vec<Taker>,
 }
 
 impl History {
@@ -77,18 +42,40 @@ impl History {
         pool: &Pool<Db>,
         statements: &Db::Statements,
     ) -> sqlx::Result<Self> {
-        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
-        // Behind a pooler only a transaction stays on one session.
-        let mut reading = conn.conn.begin().await?;
-        let mut rows = ReportRows::<Db>::new(&mut reading, statements);
-        let (identities, routings) = (rows.all(u32::MAX).await?, rows.all(u32::MAX).await?);
-        reading.rollback().await?;
-        conn.done();
-        Ok(Self {
-            identities: identities.into_iter().map(|filed| filed.report).collect(),
-            routings: routings.into_iter().map(|filed| filed.report).collect(),
-        })
+        let reading = read(pool, statements, |conn, statements| {
+            Box::pin(async move {
+                let mut rows = ReportRows::<Db>::new(conn, *statements);
+                let versions = rows.all(u32::MAX).await?;
+                Ok(Self {
+                    versions: versions.into_iter().map(|filed| filed.report).collect(),
+                    proven: proven(&mut rows).await?,
+                })
+            })
+        });
+        reading.await
     }
+}
+
+/// The takers that have processed a message, the latest first.
+pub(crate) async fn proven<Db: InboxDatabase>(
+    rows: &mut ReportRows<'_, Db>,
+) -> sqlx::Result<Vec<Taker>> {
+    let all = rows.all::<Proven>(u32::MAX).await?;
+    Ok(all.into_iter().map(|filed| filed.report.0).collect())
+}
+
+/// Files the takers that have processed a message in this process, and are not among those `filed`. Answers which.
+pub(super) async fn file_proven<Db: InboxDatabase>(
+    rows: &mut ReportRows<'_, Db>,
+    subscribers: &[Arc<Subscriber>],
+    filed: &BTreeSet<Taker>,
+) -> sqlx::Result<BTreeSet<Taker>> {
+    let proven = BTreeSet::from_iter(subscribers.iter().flat_map(|one| one.proven()));
+    let new = &proven - filed;
+    for taker in &new {
+        file(rows, &Proven(taker.clone())).await?;
+    }
+    Ok(new)
 }
 
 /// Files a document under its hash.

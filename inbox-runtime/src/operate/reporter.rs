@@ -2,7 +2,7 @@
 //!
 //! No message depends on it. If it fails or is dropped, figures are missing, and a later start knows less.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -10,10 +10,10 @@ use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows}
 use tokio_util::sync::CancellationToken;
 
 use super::access::Access;
-use super::history::{HandlerIdentity, Routing, file};
+use super::history::{Version, file, file_proven};
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::limited;
-use crate::model::{Context, LONGEST_RETENTION, Registered};
+use crate::model::{Context, LONGEST_RETENTION, Taker};
 use crate::observe::{Condition, Counts, show_survey};
 
 /// How long a minute's figures are kept.
@@ -34,10 +34,9 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     retentions: Retentions,
-    /// The handlers whose identity is still to be filed.
-    unfiled: Vec<Arc<Registered<Db>>>,
-    /// Until it is filed.
-    routing: Option<Routing>,
+    version: Version,
+    /// What this process has filed as proven.
+    proven: BTreeSet<Taker>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -49,15 +48,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
         cx: Arc<Context<Db>>,
         interval: Duration,
         retentions: Retentions,
-        handlers: Vec<Arc<Registered<Db>>>,
-        routing: Routing,
+        version: Version,
     ) -> Self {
         Self {
             cx,
             interval,
             retentions,
-            unfiled: handlers,
-            routing: Some(routing),
+            version,
+            proven: BTreeSet::new(),
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -101,28 +99,15 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
         let mut rows = ReportRows::<Db>::new(conn.get(), access.statements());
         // Every minute, or an old version that starts during a deploy would have the last word.
-        if report.minute != self.report.minute && !self.retentions.0.is_empty() {
+        if report.minute != self.report.minute {
+            file(&mut rows, &self.version).await?;
             // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
-            for name in counts
-                .keys()
-                .filter(|name| !name.is_empty() || counts.len() == 1)
-            {
+            let names = counts.keys().filter(|_| !self.retentions.0.is_empty());
+            for name in names.filter(|name| !name.is_empty() || counts.len() == 1) {
                 rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
             }
         }
-        if let Some(routing) = &self.routing {
-            file(&mut rows, routing).await?;
-            self.routing = None;
-        }
-        // One that has had no message can be corrected freely.
-        while let Some(at) = self
-            .unfiled
-            .iter()
-            .position(|handler| handler.counters.has_succeeded())
-        {
-            file(&mut rows, &HandlerIdentity::of(&self.unfiled[at].spec)).await?;
-            self.unfiled.swap_remove(at);
-        }
+        let proven = file_proven(&mut rows, &cx.subscribers, &self.proven).await?;
         rows.put(
             &format!("{} {}", report.minute, report.process),
             &report,
@@ -131,6 +116,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         .await?;
         conn.finish().await?;
         (self.report, self.counts) = (report, counts);
+        self.proven.extend(proven);
         self.reported_at = Instant::now();
         Ok(())
     }

@@ -73,12 +73,17 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
 
 /// What is wrong with a configuration after those that have run before.
 pub(super) fn changes<Db: InboxDatabase>(config: &Config<Db>, history: &History) -> Vec<String> {
+    let now = config.version();
+    let missed = changes::subscriptions(&now, history, &config.unsubscribed);
+    if history.versions.contains(&now) {
+        // It may be a rollback, which must start: its code cannot be changed. Or the latest consumer was dropped by mistake.
+        for missed in missed {
+            tracing::error!("this version has run before, so it starts; but {missed}");
+        }
+        return Vec::new();
+    }
     let specs = Vec::from_iter(config.specs());
-    [
-        changes::identities(&specs, history, &config.afresh),
-        changes::subscriptions(&config.routing(), history, &config.unsubscribed),
-    ]
-    .concat()
+    [changes::identities(&specs, history, &config.afresh), missed].concat()
 }
 
 fn missing<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {

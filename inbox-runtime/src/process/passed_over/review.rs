@@ -2,22 +2,20 @@
 //!
 //! Each look begins from the tables, so it may be dropped or fail at any point. The next does what is left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_core::{InboxDatabase, Passed, PassedOverRows, Report, ReportRows};
-use serde::{Deserialize, Serialize};
+use inbox_core::{InboxDatabase, Passed, PassedOverRows, ReportRows};
 use tokio::sync::Notify;
 
 use super::missed::make_dead_letter;
 use crate::model::{
-    Context, LONGEST_RETENTION, Registered, Retry, Route, Subscribed, Subscriber, Subscription,
-    place,
+    Context, Registered, Retry, Route, Subscribed, Subscriber, Subscription, Taker, place,
 };
 use crate::observe::Event;
-use crate::operate::Access;
+use crate::operate::{Access, history};
 use crate::process::worker::{Worker, statement};
 
 const LOOKING: &str = "looking at what was passed over";
@@ -31,14 +29,6 @@ const PAGE: u32 = 100;
 
 /// After so many dead letters the log says that more are coming.
 const PROGRESS: u64 = 5000;
-
-/// The subscriptions of one consumer that have processed a message. If it is lost, they are new again.
-#[derive(Default, Serialize, Deserialize)]
-struct Proven(BTreeSet<Subscription>);
-
-impl Report for Proven {
-    const KIND: &'static str = "subscriptions";
-}
 
 /// What becomes of a row.
 enum Fate<'r, Db: InboxDatabase> {
@@ -81,17 +71,14 @@ impl<Db: InboxDatabase> Review<Db> {
     }
 
     async fn look(&self) -> Result<(), Retry> {
-        let (mut filed, counts) = statement(LOOKING, Box::pin(self.read())).await?;
+        let (proven, counts) = statement(LOOKING, Box::pin(self.read())).await?;
         let mut doubts = Vec::new();
         for subscriber in &self.cx.subscribers {
-            let proven = filed.entry(subscriber.consumer.to_owned()).or_default();
-            subscriber.note_proven(&proven.0);
+            subscriber.note_proven(&proven);
             doubts.extend(doubts_of(subscriber, &counts));
         }
         self.cx.monitor.show_doubts(doubts);
         for subscriber in &self.cx.subscribers {
-            let before = filed.remove(subscriber.consumer).unwrap_or_default();
-            statement(LOOKING, Box::pin(self.file_proven(subscriber, &before))).await?;
             let mut own = counts
                 .iter()
                 .filter(|(passed, _)| passed.consumer == subscriber.consumer);
@@ -102,35 +89,15 @@ impl<Db: InboxDatabase> Review<Db> {
         Ok(())
     }
 
-    async fn read(&self) -> sqlx::Result<(BTreeMap<String, Proven>, Vec<(Passed, u64)>)> {
+    async fn read(&self) -> sqlx::Result<(Vec<Taker>, Vec<(Passed, u64)>)> {
         let access = Access::of(&self.cx);
         let (mut conn, statements) = (access.connection().await?, access.statements());
-        let filed = ReportRows::<Db>::new(conn.get(), statements)
-            .all(u32::MAX)
-            .await?;
+        let proven = history::proven(&mut ReportRows::<Db>::new(conn.get(), statements)).await?;
         let counts = PassedOverRows::<Db>::new(conn.get(), statements)
             .counts()
             .await?;
         conn.finish().await?;
-        let proven = filed.into_iter().map(|filed| (filed.name, filed.report));
-        Ok((proven.collect(), counts))
-    }
-
-    /// Tells other processes, and the next start. What they overwrite, the next look adds again.
-    async fn file_proven(&self, subscriber: &Subscriber, before: &Proven) -> sqlx::Result<()> {
-        let proven = Proven(subscriber.proven());
-        if proven.0.is_subset(&before.0) {
-            return Ok(());
-        }
-        // With those of other versions, which may run beside this one.
-        let proven = Proven(&proven.0 | &before.0);
-        let access = Access::of(&self.cx);
-        let (_turn, mut conn) = self.cx.turn_with(access.connection()).await?;
-        let mut reports = ReportRows::<Db>::new(conn.get(), access.statements());
-        reports
-            .put(subscriber.consumer, &proven, LONGEST_RETENTION)
-            .await?;
-        conn.finish().await
+        Ok((proven, counts))
     }
 
     fn fate(&self, subscriber: &Subscriber, passed: &Passed) -> Fate<'_, Db> {
@@ -141,7 +108,7 @@ impl<Db: InboxDatabase> Review<Db> {
         {
             let is_awaited = subscriber
                 .new_ones()
-                .any(|new| kept_for.contains(&new.subscription));
+                .any(|new| kept_for.contains(&new.taker.subscription));
             return if is_awaited {
                 Fate::Stays
             } else {
@@ -219,7 +186,7 @@ fn doubts_of(subscriber: &Subscriber, counts: &[(Passed, u64)]) -> Vec<String> {
     for new in subscriber.new_ones() {
         let its = counts.iter().filter(|(passed, _)| {
             passed.consumer == subscriber.consumer
-                && Subscription::behind(passed).contains(&new.subscription)
+                && Subscription::behind(passed).contains(&new.taker.subscription)
         });
         let (kept, counts): (Vec<_>, Vec<u64>) = its.map(|(passed, count)| (passed, count)).unzip();
         let count = counts.iter().sum();
@@ -238,7 +205,7 @@ fn doubt(new: &Subscribed, kept: &[&Passed], is_full: bool) -> String {
         "The handler {} has processed no {} yet, while its consumer passes over {}. If its messages are only rare, all is \
          well. Else correct its `on` or `from`: what it has missed is kept, and then becomes dead letters to replay.{}",
         place(&new.handler),
-        new.subscription,
+        new.taker.subscription,
         Vec::from_iter(kinds.into_iter().take(3)).join(", "),
         if is_full {
             " No more are kept from now on (`keep_passed_over`)."

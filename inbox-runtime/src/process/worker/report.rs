@@ -39,9 +39,11 @@ pub(crate) fn record<Db: InboxDatabase>(
         end_pause(job);
     }
     if outcome == Ok(Finished::Processed)
-        && let Some(subscriber) = handler.and_then(|handler| handler.subscriber.as_ref())
+        && let Some(handler) = handler
     {
-        subscriber.note_processed(&job.route.source, &job.envelope);
+        handler
+            .subscriber
+            .note_processed(&job.route.source, &job.envelope);
     }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),

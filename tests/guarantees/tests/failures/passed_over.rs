@@ -92,14 +92,16 @@ on_each_database! {
         }
         assert_eq!(shop.count("inbox_passed_over").await, 6);
 
-        let (_, running) = shop.deploy(shop.with(charge::handler()), &[]).await;
+        // Both instances of the correction go through the same rows.
+        let corrected = || shop.deploy(shop.with(charge::handler()), &[]);
+        let ((_, running), (_, second)) = tokio::join!(corrected(), corrected());
         shop.until(0, "inbox_passed_over").await;
         assert_eq!(shop.sandbox.dead_letters().await, ["missed"; 2], "one for each message that it has not had");
         assert_eq!(shop.sandbox.ledger_total().await, 1, "a person decides");
         let letters = DeadLetters::open(shop.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await.unwrap();
         shop.until(3, "ledger").await;
-        running.stop().await;
+        tokio::join!(running.stop(), second.stop());
         for id in ["before", "m-1", "m-2"] {
             assert_eq!(shop.sandbox.ledger_rows(id).await, 1, "{id}");
         }
@@ -117,10 +119,10 @@ on_each_database! {
         assert!((2..=3).contains(&shop.count("inbox_passed_over").await));
 
         // A type that is added has missed nothing.
-        let (_, running) = shop.deploy(shop.with(both_types::handler()), &[]).await;
+        let (_, running) = shop.deploy(shop.with(both_types::handler()).report_interval(Duration::from_millis(100)), &[]).await;
         shop.broker.publish("orders", order("rare").message_type("Purchase"));
         shop.until(0, "inbox_passed_over").await;
-        shop.until(1, "inbox_reports WHERE report LIKE '%Purchase%'").await;
+        shop.until(1, "inbox_reports WHERE kind = 'proven' AND report LIKE '%Purchase%'").await;
         running.stop().await;
 
         // The next process learns that from the database, so it does not depend on another such message.

@@ -1,11 +1,11 @@
 //! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
 
 use inbox_guarantees::{
-    TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
+    EventLog, TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
 };
-use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::{HandlerSpec, IdFrom, Mode};
+use inbox_runtime::{HandlerError, InboxBuilder};
 use sqlx::Sqlite;
 
 use crate::scene::{
@@ -13,48 +13,56 @@ use crate::scene::{
 };
 
 on_each_database! {
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_consumer_that_is_no_longer_registered_refuses_the_start_until_that_is_meant() {
-        let scene = Scene::<Db>::new().await;
-        let both = scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT));
-        let running = start(both.report_interval(SECOND / 10)).await;
-        scene.deliver(&["a-1"]).await;
-        let filed = || Db::number(&scene.sandbox.pool, "SELECT count(*) FROM inbox_reports WHERE kind IN ('handler', 'routing')");
-        eventually("both are filed", || async { filed().await == 3 }).await;
+    /// Runs a version with these messages, until so many reports of this kind are filed.
+    async fn deploy(scene: &Scene<Db>, version: InboxBuilder<Db>, ids: &[&str], (count, kind): (i64, &str)) {
+        let running = start(version.report_interval(SECOND / 10)).await;
+        scene.deliver(ids).await;
+        let filed = format!("SELECT count(*) FROM inbox_reports WHERE kind = '{kind}'");
+        eventually(&filed, || async { Db::number(&scene.sandbox.pool, &filed).await == count }).await;
         running.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_consumer_that_is_no_longer_registered_refuses_the_start_unless_that_is_meant_or_a_rollback() {
+        let ((log, _guard), scene) = (EventLog::of_thread(), Scene::<Db>::new().await);
+        let both = || scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT));
+        let missed = "`audit` took every message from `orders`";
+        deploy(&scene, both(), &["a-1"], (2, "proven")).await;
         let refusal = scene.inbox(STORED).build().await.unwrap_err().to_string();
-        assert!(refusal.contains("`audit` took all messages from `orders`"), "{refusal}");
-        scene.inbox(STORED).unsubscribe("audit").build().await.unwrap();
+        assert!(refusal.contains(missed), "{refusal}");
         scene.worker(STORED).build().await.unwrap();
+
+        deploy(&scene, scene.inbox(STORED).unsubscribe("audit"), &[], (2, "version")).await;
+        scene.inbox(STORED).build().await.unwrap();
+        assert!(!log.text().contains(missed));
+
+        // The consumer comes back in a third version, which is rolled back.
+        deploy(&scene, both().source("returns", scene.broker.queue("returns")).shared_id_space(["orders", "returns"]), &[], (3, "version")).await;
+        scene.inbox(STORED).build().await.unwrap();
+        assert!(log.text().contains(missed));
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_may_change_its_mode_but_not_its_consumer_or_id() {
         let scene = Scene::<Db>::new().await;
         let misspelt = HandlerSpec::new("biling", INLINE.name);
-        let reports = || Db::number(&scene.sandbox.pool, "SELECT count(*) FROM inbox_reports WHERE kind = 'handler'");
-        let version = |spec| scene.inbox(spec).report_interval(SECOND / 10);
-        let running = start(version(INLINE).register(scene.clerk.handler::<Db>(AUDIT.on(&["Rare"])))).await;
-        scene.deliver(&["a-1"]).await;
-        eventually("it is filed", || async { reports().await > 0 }).await;
-        running.stop().await;
-        assert_eq!(reports().await, 1, "one that has had no message is free");
+        let beside = |rare: HandlerSpec| scene.inbox(INLINE).register(scene.clerk.handler::<Db>(rare.on(&["Rare"])));
+        deploy(&scene, beside(AUDIT), &["a-1"], (1, "proven")).await;
+        beside(HandlerSpec::new("revision", AUDIT.name)).build().await.expect("one that has had no message is free");
 
-        version(STORED).build().await.unwrap();
+        scene.inbox(STORED).build().await.unwrap();
         for (spec, words) in [
             (misspelt, r#"`consumer = "billing"`, and now has "biling""#),
             (INLINE.id(IdFrom::Payload("/customer")), r#"`id = "message_id"`, and now has "payload:/customer""#),
         ] {
-            let refusal = version(spec).build().await.unwrap_err().to_string();
+            let refusal = scene.inbox(spec).build().await.unwrap_err().to_string();
             assert!(refusal.contains(words), "{refusal}");
         }
 
-        let running = start(version(misspelt).start_afresh("biling")).await;
-        scene.deliver(&["a-2"]).await;
-        eventually("it is filed", || async { reports().await == 2 }).await;
-        running.stop().await;
+        // Once is enough, also if no message comes meanwhile.
+        deploy(&scene, scene.inbox(misspelt).start_afresh("biling"), &[], (2, "version")).await;
         for either in [misspelt, INLINE] {
-            version(either).build().await.unwrap();
+            scene.inbox(either).register(scene.clerk.handler::<Db>(AUDIT)).build().await.unwrap();
         }
     }
 
