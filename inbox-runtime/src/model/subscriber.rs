@@ -121,8 +121,10 @@ pub(crate) struct Subscribed {
     pub(crate) handler: HandlerSpec,
     /// It has processed a message in this process.
     is_proven: AtomicBool,
-    /// Messages are kept for it.
+    /// It has processed none anywhere, as far as this process knows.
     is_new: AtomicBool,
+    /// While it is new, this process keeps messages for it.
+    is_kept_for: bool,
     /// How many messages are kept for it, as far as this process knows.
     pub(crate) kept: AtomicU64,
 }
@@ -144,7 +146,8 @@ impl Subscriber {
             subscriptions.extend(Taker::all_of(handler).map(|taker| {
                 let source = taker.subscription.source.as_deref();
                 Subscribed {
-                    is_new: (most > 0 && source.is_none_or(is_shared)).into(),
+                    is_kept_for: most > 0 && source.is_none_or(is_shared),
+                    is_new: true.into(),
                     is_proven: false.into(),
                     taker,
                     handler,
@@ -163,10 +166,9 @@ impl Subscriber {
     /// What is kept of a message that the consumer does not take. It counts as kept.
     pub(crate) fn passes_over(&self, source: &str, message_type: Option<&str>) -> Option<Passed> {
         let mut kept_for = Vec::new();
-        for new in self
-            .new_ones()
-            .filter(|new| new.taker.subscription.nearly_takes(source, message_type))
-        {
+        for new in self.new_ones().filter(|new| {
+            new.is_kept_for && new.taker.subscription.nearly_takes(source, message_type)
+        }) {
             let count = new.kept.fetch_add(1, Relaxed) + 1;
             if count == 1 || count == self.most {
                 self.news.notify_one();
@@ -255,5 +257,10 @@ mod tests {
         let specs = [LEDGER.from(&["monthly"]), AUDIT.from(&["orders"])];
         let ledger = Subscriber::new("ledger", &specs, 2, Arc::default());
         assert_eq!(ledger.passes_over("orders", Some("Paid")), None);
+        assert_eq!(
+            ledger.new_ones().count(),
+            1,
+            "what other processes keep for it is still needed"
+        );
     }
 }
