@@ -100,11 +100,6 @@ impl Taker {
             subscription,
         })
     }
-
-    /// Whether one consumer takes the same with both, whatever their functions are called.
-    pub(crate) fn takes_the_same_as(&self, other: &Self) -> bool {
-        self.consumer == other.consumer && self.subscription == other.subscription
-    }
 }
 
 pub(crate) struct Subscriber {
@@ -201,7 +196,8 @@ impl Subscriber {
     /// These have processed a message in another process, or before the start.
     pub(crate) fn note_proven(&self, proven: &[Taker]) {
         for new in self.new_ones() {
-            if proven.iter().any(|old| old.takes_the_same_as(&new.taker)) {
+            let mut own = proven.iter().filter(|old| old.consumer == self.consumer);
+            if own.any(|old| old.subscription == new.taker.subscription) {
                 new.is_new.store(false, Relaxed);
             }
         }

@@ -54,7 +54,7 @@ pub(super) fn subscriptions(
         return Vec::new();
     };
     // A name that never had a message may be wrong, and is free to be corrected.
-    let has_worked = |old| history.proven.iter().any(|one| one.takes_the_same_as(old));
+    let has_worked = |old| history.proven.iter().any(|proven| vouches_for(proven, old));
     // That is for `identities` to judge.
     let has_another_consumer = |old: &Taker| {
         let (before, after) = (
@@ -77,11 +77,22 @@ pub(super) fn subscriptions(
         format!(
             "the consumer `{consumer}` took every {} with `{handler}`, and no longer does: they are acked for the other \
              consumers, and it misses them. Register that handler, with the `on` and `from` that it had; or, if the change is \
-             meant or this is another service with a queue of its own, deploy once with `.unsubscribe({consumer:?})`",
+             meant, deploy once with `.unsubscribe({consumer:?})`. If this is another service with a queue of its own, give its \
+             source another name",
             Vec::from_iter(lost).join(" and every "),
         )
     });
     problems.collect()
+}
+
+/// Whether both take one type for one consumer. A `from` may have been added or removed in between.
+fn vouches_for(proven: &Taker, later: &Taker) -> bool {
+    let (was, is) = (&proven.subscription, &later.subscription);
+    (&proven.consumer, &was.message_type) == (&later.consumer, &is.message_type)
+        && is
+            .source
+            .as_deref()
+            .is_none_or(|source| was.has_source(source))
 }
 
 /// Each source with each consumer that listens to it.
@@ -156,7 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_new_name_of_a_function_nor_a_second_consumer_of_it_hides_a_loss() {
+    fn no_new_name_of_a_function_or_from_or_second_consumer_hides_a_loss() {
+        assert!(refusal(&[BOOK.from(&["eu"]), COUNT], &[COUNT]).contains("with `book`"));
         assert!(refusal(&[RENAMED, COUNT], &[COUNT]).contains("with `enter`"));
         let second = HandlerSpec::new("audit", "count");
         assert!(refusal(&[COUNT, second], &[second]).contains("`stats` took every message from"));

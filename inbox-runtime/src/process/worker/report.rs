@@ -38,8 +38,10 @@ pub(crate) fn record<Db: InboxDatabase>(
     if let Ok(Finished::Processed | Finished::Stored) = outcome {
         end_pause(job);
     }
-    if outcome == Ok(Finished::Processed)
-        && let Some(handler) = handler
+    // A handler with `not_before` may store messages for weeks until it runs the first.
+    if let Some(handler) = handler
+        && (outcome == Ok(Finished::Processed)
+            || outcome == Ok(Finished::Stored) && handler.spec.not_before.is_some())
     {
         handler
             .subscriber

@@ -96,12 +96,13 @@ on_each_database! {
         let corrected = || shop.deploy(shop.with(charge::handler()), &[]);
         let ((_, running), (_, second)) = tokio::join!(corrected(), corrected());
         shop.until(0, "inbox_passed_over").await;
+        second.stop().await;
         assert_eq!(shop.sandbox.dead_letters().await, ["missed"; 2], "one for each message that it has not had");
         assert_eq!(shop.sandbox.ledger_total().await, 1, "a person decides");
         let letters = DeadLetters::open(shop.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await.unwrap();
         shop.until(3, "ledger").await;
-        tokio::join!(running.stop(), second.stop());
+        running.stop().await;
         for id in ["before", "m-1", "m-2"] {
             assert_eq!(shop.sandbox.ledger_rows(id).await, 1, "{id}");
         }

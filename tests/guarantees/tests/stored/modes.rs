@@ -9,7 +9,7 @@ use inbox_runtime::{HandlerError, InboxBuilder};
 use sqlx::Sqlite;
 
 use crate::scene::{
-    AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
+    AUDIT, DUE, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
 };
 
 on_each_database! {
@@ -64,6 +64,15 @@ on_each_database! {
         for either in [misspelt, INLINE] {
             scene.inbox(either).register(scene.clerk.handler::<Db>(AUDIT)).build().await.unwrap();
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_that_wait_for_their_time_hold_a_handler_to_its_consumer() {
+        let scene = Scene::<Db>::new().await;
+        scene.broker.publish("orders", message("a-1").header("due", "2100-01-01T00:00:00Z"));
+        deploy(&scene, scene.inbox(STORED.not_before(DUE)), &[], (1, "proven")).await;
+        let refusal = scene.inbox(HandlerSpec::new("biling", STORED.name)).build().await.unwrap_err();
+        assert!(refusal.to_string().contains("start_afresh"), "{refusal}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
