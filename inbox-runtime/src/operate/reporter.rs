@@ -99,11 +99,16 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
         let mut rows = ReportRows::<Db>::new(conn.get(), access.statements());
         // Every minute, or an old version that starts during a deploy would have the last word.
-        if report.minute != self.report.minute {
+        let is_new_minute = report.minute != self.report.minute;
+        if is_new_minute {
             file(&mut rows, &self.version).await?;
+        }
+        if is_new_minute && !self.retentions.0.is_empty() {
             // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
-            let names = counts.keys().filter(|_| !self.retentions.0.is_empty());
-            for name in names.filter(|name| !name.is_empty() || counts.len() == 1) {
+            for name in counts
+                .keys()
+                .filter(|name| !name.is_empty() || counts.len() == 1)
+            {
                 rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
             }
         }

@@ -49,7 +49,8 @@ pub(super) fn subscriptions(
     unsubscribed: &BTreeSet<String>,
 ) -> Vec<String> {
     // Another service may have a source of the same name, but not its consumers.
-    let is_ours = |old: &&Version| !readers(old).is_disjoint(&readers(now));
+    let ours = readers(now);
+    let is_ours = |old: &&Version| !readers(old).is_disjoint(&ours);
     let Some(last) = history.versions.iter().find(is_ours) else {
         return Vec::new();
     };
@@ -150,12 +151,15 @@ mod tests {
 
     #[test]
     fn what_only_others_take_now_is_named() {
-        let paid = "message of type `Paid` from `us` with `book`";
+        let paid = "`ledger` took every message of type `Paid` from `eu` and every message of type `Paid` from `us` with `book`";
         for (now, words) in [
             (&[COUNT][..], paid),
             (&[REFUND, COUNT], paid),
             (&[BOOK.on(&["Settled"]), COUNT], paid),
-            (&[BOOK.from(&["eu"]), COUNT], paid),
+            (
+                &[BOOK.from(&["eu"]), COUNT],
+                "`ledger` took every message of type `Paid` from `us` with `book`",
+            ),
             (
                 &[BOOK],
                 "`stats` took every message of type `Paid` from `eu` and",
