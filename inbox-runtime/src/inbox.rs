@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             cx.cut_off.clone().drop_guard(),
         );
         // A task of its own, so that the orderly end does not depend on being polled by the caller.
-        let mut running = pin!(joined(tokio::spawn(self.run())));
+        let mut running = pin!(joined(self.spawn()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
             () = keep_watch(cx.monitor.clone()) => {}
@@ -115,6 +115,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
             "stopped"
         );
         stopped
+    }
+
+    #[inline(never)] // See `precompiled`.
+    pub(crate) fn spawn(self) -> JoinHandle<Stopped> {
+        tokio::spawn(self.run())
     }
 
     async fn run(self) -> Stopped {

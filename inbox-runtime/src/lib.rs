@@ -107,6 +107,8 @@ mod inbox;
 mod model;
 mod observe;
 mod operate;
+#[cfg(not(test))]
+mod precompiled;
 mod process;
 mod receive;
 mod relay;

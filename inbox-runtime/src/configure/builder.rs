@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use inbox_core::{HandlerOn, InboxDatabase, Publisher, Requirements, SharedState, Source, Tables};
 use sqlx::Pool;
 
@@ -450,7 +451,12 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// sources, identities that a broker makes up, sizes that do not fit, tables that are missing or older than
     /// this version, settings that break the guarantee. Settings that only weaken durability are logged as warnings.
     pub async fn build(self) -> Result<Inbox<Db>, BuildError> {
-        build(self.config).await
+        self.build_boxed().await
+    }
+
+    #[inline(never)] // See `precompiled`.
+    pub(crate) fn build_boxed(self) -> BoxFuture<'static, Result<Inbox<Db>, BuildError>> {
+        Box::pin(build(self.config))
     }
 }
 

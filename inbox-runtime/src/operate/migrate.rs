@@ -1,5 +1,6 @@
 //! Creates or upgrades the inbox tables.
 
+use futures_util::future::BoxFuture;
 use inbox_core::{InboxDatabase, MigrationError, Tables};
 use sqlx::Pool;
 
@@ -24,10 +25,20 @@ pub async fn migrate_tables<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
 ) -> Result<(), MigrationError> {
-    // Names first: no statement is sent with a name that was not checked.
-    tables.check()?;
-    let mut conn = pool.acquire().await?;
-    // The migrator's lock belongs to the session; an error or a dropped future would leave it to the pool.
-    conn.close_on_drop();
-    Db::migrate(&mut conn, tables).await
+    migrate_boxed(pool, tables).await
+}
+
+#[inline(never)] // See `precompiled`.
+pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
+    pool: &'a Pool<Db>,
+    tables: &'a Tables,
+) -> BoxFuture<'a, Result<(), MigrationError>> {
+    Box::pin(async move {
+        // Names first: no statement is sent with a name that was not checked.
+        tables.check()?;
+        let mut conn = pool.acquire().await?;
+        // The migrator's lock belongs to the session; an error or a dropped future would leave it to the pool.
+        conn.close_on_drop();
+        Db::migrate(&mut conn, tables).await
+    })
 }

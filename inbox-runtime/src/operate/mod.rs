@@ -17,6 +17,8 @@ pub mod stored;
 pub(crate) use access::{Access, release, rolled_back};
 pub use error::OperatorError;
 pub(crate) use inspect::inspect;
+#[cfg(not(test))]
+pub(crate) use migrate::migrate_boxed;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;
 pub use purge::PurgePolicy;

@@ -9,7 +9,6 @@ pub mod child;
 pub mod clock;
 pub mod dispatch;
 pub mod http;
-pub mod instances;
 pub mod kafka;
 pub mod nats;
 pub mod outage;

@@ -1,0 +1,40 @@
+//! Compiles the runtime here for each enabled database, so that applications do not compile it again after every edit.
+//!
+//! rustc instantiates generic code in the crate that uses it, unless a dependency already has the instance and either the
+//! build is unoptimized or the function is `#[inline(never)]`. The functions named below have that attribute, and the types
+//! that they return hide their futures, so an application only links to them. The linker drops what it does not use.
+
+#![allow(dead_code, reason = "naming a function in a static instantiates it")]
+
+use futures_util::future::BoxFuture;
+use inbox_core::{InboxDatabase, MigrationError, Tables};
+use sqlx::Pool;
+use tokio::task::JoinHandle;
+
+use crate::configure::{BuildError, InboxBuilder};
+use crate::inbox::{Inbox, Stopped};
+use crate::operate::migrate_boxed;
+
+type Building<Db> = BoxFuture<'static, Result<Inbox<Db>, BuildError>>;
+type Migrating<'a> = BoxFuture<'a, Result<(), MigrationError>>;
+
+struct EntryPoints<Db: InboxDatabase> {
+    build: fn(InboxBuilder<Db>) -> Building<Db>,
+    spawn: fn(Inbox<Db>) -> JoinHandle<Stopped>,
+    migrate: for<'a> fn(&'a Pool<Db>, &'a Tables) -> Migrating<'a>,
+}
+
+impl<Db: InboxDatabase> EntryPoints<Db> {
+    const ALL: Self = Self {
+        build: InboxBuilder::build_boxed,
+        spawn: Inbox::spawn,
+        migrate: migrate_boxed,
+    };
+}
+
+#[cfg(feature = "postgres")]
+static POSTGRES: EntryPoints<sqlx::Postgres> = EntryPoints::ALL;
+#[cfg(feature = "mysql")]
+static MYSQL: EntryPoints<sqlx::MySql> = EntryPoints::ALL;
+#[cfg(feature = "sqlite")]
+static SQLITE: EntryPoints<sqlx::Sqlite> = EntryPoints::ALL;
