@@ -1,6 +1,7 @@
 //! The names that cannot identify a message.
 //!
-//! The attribute and `build()` must agree, and the macros cannot import the core, so they have a link to this file.
+//! The attribute and `build()` must agree, and the macros cannot import the core, so both crates have this file.
+//! A test in the macros compares the two. It is not a symbolic link, because Git on Windows does not check those out.
 
 /// Why a value that brokers or transports attach does not identify a message, and the names it goes by, without case
 /// and separators.

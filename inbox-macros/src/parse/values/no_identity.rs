@@ -1,1 +1,114 @@
-../../../../inbox-core/src/message/no_identity.rs
+//! The names that cannot identify a message.
+//!
+//! The attribute and `build()` must agree, and the macros cannot import the core, so both crates have this file.
+//! A test in the macros compares the two. It is not a symbolic link, because Git on Windows does not check those out.
+
+/// Why a value that brokers or transports attach does not identify a message, and the names it goes by, without case
+/// and separators.
+const NO_IDENTITY: [(&str, &[&str]); 6] = [
+    (
+        "the broker assigns a new one on every delivery, so no duplicate would be found",
+        &[
+            "deliverytag",
+            "deliveryid",
+            "consumertag",
+            "receipthandle",
+            "acktoken",
+            "ackid",
+            "locktoken",
+        ],
+    ),
+    (
+        "it is made anew for each request or attempt",
+        &[
+            "requestid",
+            "xrequestid",
+            "xamznrequestid",
+            "xamzntraceid",
+            "traceparent",
+            "tracestate",
+            "traceid",
+            "spanid",
+            "xb3traceid",
+            "xb3spanid",
+            "signature",
+            "webhooksignature",
+            "stripesignature",
+        ],
+    ),
+    (
+        "it counts deliveries, so it differs between two copies of a message",
+        &[
+            "deliverycount",
+            "xdeliverycount",
+            "deliveryattempt",
+            "deliverynumber",
+            "receivecount",
+            "approximatereceivecount",
+            "attempt",
+            "attempts",
+            "retrycount",
+            "xretrycount",
+            "numdelivered",
+            "natsnumdelivered",
+            "timesdelivered",
+            "xdeath",
+            "xacquiredcount",
+        ],
+    ),
+    (
+        "it names a place in a log, and the same message published again gets another one",
+        &[
+            "offset",
+            "xstreamoffset",
+            "partition",
+            "sequence",
+            "sequencenumber",
+            "streamsequence",
+            "natssequence",
+            "natslastsequence",
+            "consumersequence",
+            "entryid",
+            "sqsmessageid",
+        ],
+    ),
+    (
+        "it changes between deliveries",
+        &[
+            "redelivered",
+            "receivedat",
+            "approximatefirstreceivetimestamp",
+            "xfirstdeathqueue",
+            "xfirstdeathreason",
+            "xfirstdeathexchange",
+            "xlastdeathqueue",
+            "xlastdeathreason",
+            "xlastdeathexchange",
+        ],
+    ),
+    (
+        "it is not unique",
+        &[
+            "timestamp",
+            "senttimestamp",
+            "webhooktimestamp",
+            "date",
+            "correlationid",
+            "xcorrelationid",
+            "md5ofbody",
+            "routingkey",
+            "exchange",
+        ],
+    ),
+];
+
+/// Why a header or property of this name cannot identify a message, if it cannot.
+pub(super) fn why(name: &str) -> Option<&'static str> {
+    let plain = name
+        .to_lowercase()
+        .replace(|letter: char| !letter.is_alphanumeric(), "");
+    let found = NO_IDENTITY
+        .iter()
+        .find(|(_, names)| names.contains(&plain.as_str()));
+    found.map(|(why, _)| *why)
+}

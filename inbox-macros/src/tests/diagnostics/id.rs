@@ -5,6 +5,19 @@ use crate::tests::support::{PRODUCER_ID, assert_options};
 const ID_SOURCES: &str = r#"the id sources are `"message_id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
 
 #[test]
+fn the_macro_and_the_core_reject_the_same_names() {
+    let core = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../inbox-core/src/message/no_identity.rs"
+    );
+    assert!(
+        std::fs::read_to_string(core).expect(core)
+            == include_str!("../../parse/values/no_identity.rs"),
+        "the two files named `no_identity.rs` differ; copy the edited one over the other"
+    );
+}
+
+#[test]
 fn broker_side_values_are_no_id() {
     let refused = |name: &str, why: &str| format!("`{name}` cannot identify a message: {why}");
     let per_delivery =
