@@ -205,7 +205,7 @@ fn toolchain() -> Result<PathBuf, String> {
     for (component, file) in COMPONENTS {
         if !sysroot.join(file).exists() {
             return Err(format!(
-                "the toolchain {} has no {component}\n  help: `tests/run --test ide` installs one beside yours",
+                "the toolchain {} has no {component}\n  help: `tests/run --all --test ide` installs one beside yours",
                 sysroot.display()
             ));
         }

@@ -7,52 +7,6 @@ use ide::{Editor, Mark, Marked, annotated};
 use std::path::Path;
 use std::time::Instant;
 
-/// One test: the server that answers all questions takes a while to load.
-#[test]
-fn the_editor_keeps_working() {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let begin = Instant::now();
-    let mut editor = Editor::open(folder).unwrap_or_else(|error| panic!("{error}"));
-    println!("loaded after {:.1?}", begin.elapsed());
-    let mut report = Report::default();
-    for case in COMPLETIONS {
-        let found = editor.completion(&Marked::read(case.text));
-        report.add(
-            "completion",
-            case.name,
-            found.and_then(|found| offers(&found, case.offered)),
-        );
-    }
-    for case in HOVERS {
-        let found = editor.hover(&Marked::read(case.text));
-        report.add(
-            "hover",
-            case.name,
-            found.and_then(|found| shows(&found, case.shown)),
-        );
-    }
-    for case in DEFINITIONS {
-        let text = Marked::read(case.text);
-        let found = editor.definition(&text);
-        report.add(
-            "definition",
-            case.name,
-            found.and_then(|found| is(&text, &found)),
-        );
-    }
-    for case in DIAGNOSTICS {
-        let text = Marked::read(case.text);
-        let found = editor.diagnostics(&text);
-        report.add(
-            "diagnostics",
-            case.name,
-            found.and_then(|found| is(&text, &found)),
-        );
-    }
-    println!("answered after {:.1?}", begin.elapsed());
-    report.finish();
-}
-
 fn offers(names: &[String], expected: &[&str]) -> Result<(), String> {
     let missing: Vec<&str> = expected
         .iter()
@@ -113,5 +67,55 @@ impl Report {
             failures.len(),
             failures.join("\n")
         );
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// One test: the server that answers all questions takes a while to load.
+    #[test]
+    fn the_editor_keeps_working() {
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let begin = Instant::now();
+        let mut editor = Editor::open(folder).unwrap_or_else(|error| panic!("{error}"));
+        println!("loaded after {:.1?}", begin.elapsed());
+        let mut report = Report::default();
+        for case in COMPLETIONS {
+            let found = editor.completion(&Marked::read(case.text));
+            report.add(
+                "completion",
+                case.name,
+                found.and_then(|found| offers(&found, case.offered)),
+            );
+        }
+        for case in HOVERS {
+            let found = editor.hover(&Marked::read(case.text));
+            report.add(
+                "hover",
+                case.name,
+                found.and_then(|found| shows(&found, case.shown)),
+            );
+        }
+        for case in DEFINITIONS {
+            let text = Marked::read(case.text);
+            let found = editor.definition(&text);
+            report.add(
+                "definition",
+                case.name,
+                found.and_then(|found| is(&text, &found)),
+            );
+        }
+        for case in DIAGNOSTICS {
+            let text = Marked::read(case.text);
+            let found = editor.diagnostics(&text);
+            report.add(
+                "diagnostics",
+                case.name,
+                found.and_then(|found| is(&text, &found)),
+            );
+        }
+        println!("answered after {:.1?}", begin.elapsed());
+        report.finish();
     }
 }

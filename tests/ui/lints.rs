@@ -124,43 +124,47 @@ fn clippy(name: &str, source: &str, edition: &str) -> Found {
     messages.iter().filter_map(place).collect()
 }
 
-#[test]
-fn clippy_finds_nothing_in_what_the_attribute_adds() {
-    for edition in EDITIONS {
-        let with = clippy("with", HANDLERS, edition);
-        let without = clippy("without", &without_attribute(HANDLERS), edition);
-        let added: Vec<_> = with
-            .difference(&without)
-            .filter(|(code, ..)| !OF_RESTRICTION.contains(&code.as_str()))
-            .collect();
-        assert!(added.is_empty(), "edition {edition}: {added:#?}");
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn clippy_looks_at_the_bodies_of_handlers() {
-    let line = |text: &str| {
-        let line = HANDLERS.lines().position(|line| line.contains(text));
-        line.map(|line| line as u64 + 1)
-            .expect("a line of the handlers")
-    };
-    for edition in EDITIONS {
-        let with = clippy("bodies", HANDLERS, edition);
-        for (code, text, underlined) in [
-            ("unused_variables", "let unused", "unused"),
-            ("dead_code", "async fn unused", "unused"),
-            ("clippy::redundant_clone", "let unused", ".clone()"),
-            (
-                "clippy::question_mark_used",
-                "savepoint().await?",
-                "tx.savepoint().await?.release().await?",
-            ),
-        ] {
-            let expected = (code.to_owned(), line(text), underlined.to_owned());
-            assert!(
-                with.contains(&expected),
-                "edition {edition}: {expected:?} is not in {with:#?}"
-            );
+    #[test]
+    fn clippy_finds_nothing_in_what_the_attribute_adds() {
+        for edition in EDITIONS {
+            let with = clippy("with", HANDLERS, edition);
+            let without = clippy("without", &without_attribute(HANDLERS), edition);
+            let added: Vec<_> = with
+                .difference(&without)
+                .filter(|(code, ..)| !OF_RESTRICTION.contains(&code.as_str()))
+                .collect();
+            assert!(added.is_empty(), "edition {edition}: {added:#?}");
+        }
+    }
+
+    #[test]
+    fn clippy_looks_at_the_bodies_of_handlers() {
+        let line = |text: &str| {
+            let line = HANDLERS.lines().position(|line| line.contains(text));
+            line.map(|line| line as u64 + 1)
+                .expect("a line of the handlers")
+        };
+        for edition in EDITIONS {
+            let with = clippy("bodies", HANDLERS, edition);
+            for (code, text, underlined) in [
+                ("unused_variables", "let unused", "unused"),
+                ("dead_code", "async fn unused", "unused"),
+                ("clippy::redundant_clone", "let unused", ".clone()"),
+                (
+                    "clippy::question_mark_used",
+                    "savepoint().await?",
+                    "tx.savepoint().await?.release().await?",
+                ),
+            ] {
+                let expected = (code.to_owned(), line(text), underlined.to_owned());
+                assert!(
+                    with.contains(&expected),
+                    "edition {edition}: {expected:?} is not in {with:#?}"
+                );
+            }
         }
     }
 }

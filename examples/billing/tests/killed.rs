@@ -93,38 +93,6 @@ async fn every_order_is_charged_once(broker: &str) {
 }
 
 #[tokio::test]
-async fn every_order_is_charged_once_on_rabbitmq() {
-    every_order_is_charged_once("rabbitmq").await;
-}
-
-#[cfg(feature = "kafka")]
-#[tokio::test]
-async fn every_order_is_charged_once_on_kafka() {
-    every_order_is_charged_once("kafka").await;
-}
-
-#[cfg(feature = "sqs")]
-#[tokio::test]
-async fn every_order_is_charged_once_on_sqs() {
-    every_order_is_charged_once("sqs").await;
-}
-
-#[tokio::test]
-async fn every_order_is_charged_once_on_nats() {
-    every_order_is_charged_once("nats").await;
-}
-
-#[tokio::test]
-async fn every_order_is_charged_once_on_redis() {
-    every_order_is_charged_once("redis").await;
-}
-
-#[tokio::test]
-async fn every_order_is_charged_once_on_webhooks() {
-    every_order_is_charged_once("webhooks").await;
-}
-
-#[tokio::test]
 async fn what_is_wrong_is_printed_with_its_remedy() {
     let sandbox = Postgres::fresh(2).await;
     let cases: [(&[&str], &str, &str); 4] = [
@@ -150,5 +118,41 @@ async fn what_is_wrong_is_printed_with_its_remedy() {
         let printed = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}: {printed}");
         assert!(printed.contains(part), "{args:?}: {printed}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_rabbitmq() {
+        every_order_is_charged_once("rabbitmq").await;
+    }
+
+    #[cfg(feature = "kafka")]
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_kafka() {
+        every_order_is_charged_once("kafka").await;
+    }
+
+    #[cfg(feature = "sqs")]
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_sqs() {
+        every_order_is_charged_once("sqs").await;
+    }
+
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_nats() {
+        every_order_is_charged_once("nats").await;
+    }
+
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_redis() {
+        every_order_is_charged_once("redis").await;
+    }
+
+    #[tokio::test]
+    async fn every_order_is_charged_once_on_webhooks() {
+        every_order_is_charged_once("webhooks").await;
     }
 }

@@ -24,7 +24,7 @@ async fn promtool(arguments: &[&str], input: Stdio) {
         .stdin(input)
         .output()
         .await;
-    let output = output.expect("there is no promtool: `tests/run` installs it");
+    let output = output.expect("there is no promtool: `tests/run --all` installs it");
     assert!(
         output.status.success(),
         "{}",
@@ -59,102 +59,6 @@ async fn prometheus(folder: &Path, target: &str) -> (Child, String) {
     };
     tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
     (server, format!("http://{address}/api/v1/query"))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn prometheus_takes_the_metrics_fires_an_alert_and_answers_the_dashboard() {
-    let (folder, broker, client) = (
-        tempfile::tempdir().unwrap(),
-        MemoryBroker::new(),
-        Client::default(),
-    );
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let target = listener.local_addr().unwrap().to_string();
-    tokio::spawn(axum::serve(listener, export_metrics().unwrap()).into_future());
-    let pool = open(folder.path()).await.unwrap();
-    let inbox = configure(pool.clone(), &broker).report_interval(Duration::from_millis(100));
-    let running = Running::start(
-        inbox
-            .register(charge::handler())
-            .register(write_receipt::handler())
-            .build()
-            .await
-            .unwrap(),
-    );
-    (1..=10).for_each(|number| send_order(&broker, number));
-    let (_server, api) = prometheus(folder.path(), &target).await;
-    let answers = async |query: &str| {
-        let what = format!("an answer to {query}");
-        let url = format!(
-            "{api}?{}",
-            serde_urlencoded::to_string([("query", query)]).unwrap()
-        );
-        eventually(&what, || async {
-            let answer =
-                serde_json::from_slice::<Value>(&client.get(&url).await.body).unwrap_or_default();
-            assert_ne!(answer["status"], "error", "{query}: {answer}");
-            answer["data"]["result"][0].is_object()
-        })
-        .await;
-    };
-
-    let billing = r#"messaging_consumer_group_name="billing""#;
-    for (outcome, count) in [
-        ("processed", 9),
-        ("duplicate", 2),
-        ("retried", 1),
-        ("parked", 1),
-        ("dead", 1),
-    ] {
-        answers(&format!(
-            r#"inbox_outcomes_total{{{billing}, outcome="{outcome}"}} == {count}"#
-        ))
-        .await;
-    }
-    answers("inbox_dead_letters == 1").await;
-    answers(r#"ALERTS{alertname="InboxDeadLetters", alertstate="firing"}"#).await;
-
-    // A copy after 14 of 15 days.
-    let age = "UPDATE inbox_processed_messages SET received_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-14 days')";
-    sqlx::query(age).execute(&pool).await.unwrap();
-    send_order(&broker, 1);
-    answers(r#"ALERTS{alertname="InboxDuplicatesNearRetention", alertstate="firing"}"#).await;
-
-    let dashboard: Value = serde_json::from_str(include_str!("../grafana.json")).unwrap();
-    for panel in dashboard["panels"].as_array().unwrap() {
-        let query = panel["targets"][0]["expr"].as_str().unwrap();
-        answers(
-            &query
-                .replace("$job", "shop")
-                .replace("$__rate_interval", "5m"),
-        )
-        .await;
-    }
-    let exported = client.get(&format!("http://{target}/metrics")).await;
-    let listed = GUIDE
-        .lines()
-        .filter(|line| line.starts_with("| `"))
-        .filter_map(|line| line.split('`').nth(1));
-    let in_rules = include_str!("../alerts.yml")
-        .split(['(', ')', '{', '[', ' '])
-        .filter(|word| word.starts_with("inbox_"));
-    for name in listed.chain(in_rules) {
-        assert!(
-            exported
-                .text()
-                .contains(&format!("\n{}", name.replace('.', "_"))),
-            "{name} is not exported"
-        );
-    }
-    let file = folder.path().join("exported");
-    std::fs::write(&file, exported.text()).unwrap();
-    promtool(
-        &["check", "metrics"],
-        std::fs::File::open(file).unwrap().into(),
-    )
-    .await;
-    promtool(&["check", "rules", ALERTS], Stdio::null()).await;
-    running.stop().await;
 }
 
 #[inbox_handler(consumer = "stubborn", from = "orders")]
@@ -218,4 +122,104 @@ fn the_guide_shows_the_propagator_of_this_example() {
         .next()
         .unwrap();
     assert!(include_str!("traces.rs").contains(shown));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn prometheus_takes_the_metrics_fires_an_alert_and_answers_the_dashboard() {
+        let (folder, broker, client) = (
+            tempfile::tempdir().unwrap(),
+            MemoryBroker::new(),
+            Client::default(),
+        );
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = listener.local_addr().unwrap().to_string();
+        tokio::spawn(axum::serve(listener, export_metrics().unwrap()).into_future());
+        let pool = open(folder.path()).await.unwrap();
+        let inbox = configure(pool.clone(), &broker).report_interval(Duration::from_millis(100));
+        let running = Running::start(
+            inbox
+                .register(charge::handler())
+                .register(write_receipt::handler())
+                .build()
+                .await
+                .unwrap(),
+        );
+        (1..=10).for_each(|number| send_order(&broker, number));
+        let (_server, api) = prometheus(folder.path(), &target).await;
+        let answers = async |query: &str| {
+            let what = format!("an answer to {query}");
+            let url = format!(
+                "{api}?{}",
+                serde_urlencoded::to_string([("query", query)]).unwrap()
+            );
+            eventually(&what, || async {
+                let answer = serde_json::from_slice::<Value>(&client.get(&url).await.body)
+                    .unwrap_or_default();
+                assert_ne!(answer["status"], "error", "{query}: {answer}");
+                answer["data"]["result"][0].is_object()
+            })
+            .await;
+        };
+
+        let billing = r#"messaging_consumer_group_name="billing""#;
+        for (outcome, count) in [
+            ("processed", 9),
+            ("duplicate", 2),
+            ("retried", 1),
+            ("parked", 1),
+            ("dead", 1),
+        ] {
+            answers(&format!(
+                r#"inbox_outcomes_total{{{billing}, outcome="{outcome}"}} == {count}"#
+            ))
+            .await;
+        }
+        answers("inbox_dead_letters == 1").await;
+        answers(r#"ALERTS{alertname="InboxDeadLetters", alertstate="firing"}"#).await;
+
+        // A copy after 14 of 15 days.
+        let age = "UPDATE inbox_processed_messages SET received_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-14 days')";
+        sqlx::query(age).execute(&pool).await.unwrap();
+        send_order(&broker, 1);
+        answers(r#"ALERTS{alertname="InboxDuplicatesNearRetention", alertstate="firing"}"#).await;
+
+        let dashboard: Value = serde_json::from_str(include_str!("../grafana.json")).unwrap();
+        for panel in dashboard["panels"].as_array().unwrap() {
+            let query = panel["targets"][0]["expr"].as_str().unwrap();
+            answers(
+                &query
+                    .replace("$job", "shop")
+                    .replace("$__rate_interval", "5m"),
+            )
+            .await;
+        }
+        let exported = client.get(&format!("http://{target}/metrics")).await;
+        let listed = GUIDE
+            .lines()
+            .filter(|line| line.starts_with("| `"))
+            .filter_map(|line| line.split('`').nth(1));
+        let in_rules = include_str!("../alerts.yml")
+            .split(['(', ')', '{', '[', ' '])
+            .filter(|word| word.starts_with("inbox_"));
+        for name in listed.chain(in_rules) {
+            assert!(
+                exported
+                    .text()
+                    .contains(&format!("\n{}", name.replace('.', "_"))),
+                "{name} is not exported"
+            );
+        }
+        let file = folder.path().join("exported");
+        std::fs::write(&file, exported.text()).unwrap();
+        promtool(
+            &["check", "metrics"],
+            std::fs::File::open(file).unwrap().into(),
+        )
+        .await;
+        promtool(&["check", "rules", ALERTS], Stdio::null()).await;
+        running.stop().await;
+    }
 }

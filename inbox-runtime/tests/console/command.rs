@@ -54,6 +54,8 @@ async fn asked(url: &str, arguments: &str, status: i32) -> Value {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_bad_night_is_found_and_put_right() {
         let scene = Scene::<Db>::new().await;

@@ -80,79 +80,6 @@ async fn look_at_every_view(browser: &Browser, url: &str, hostile: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_person_finds_the_failure_reads_it_replays_it_and_sees_it_processed() {
-    let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
-    let url = serve(&scene.sandbox.pool).await;
-    look_at_every_view(
-        &browser,
-        &url,
-        scene
-            .id("inbox_dead_letters WHERE length(message_id) > 9")
-            .await,
-    )
-    .await;
-
-    browser.go(&url).await;
-    browser.sees("dead letters wait for a decision").await;
-    browser.click("dead letters", "").await;
-    browser.sees("<img src=x onerror=alert(1)>").await;
-    browser.enter("consumer", "billing").await;
-    browser.sees("2 dead letters").await;
-    browser.click("#", "bad-1").await;
-    browser.sees("the account acc-1 is closed").await;
-    browser.sees("\"amount\": 100").await;
-    scene.world.mend();
-    browser.click("Replay", "").await;
-    browser.sees("replayed and processed").await;
-    scene.sandbox.assert_stored_once("bad-1").await;
-
-    // It keeps itself up to date.
-    browser.click("Overview", "").await;
-    browser.sees("replay dead letter").await;
-    scene.broker.publish_copies("orders", order("ok-1"), 76);
-    browser.sees("\t77\t").await;
-
-    // The rest without scripts.
-    browser
-        .devtools(
-            "Emulation.setScriptExecutionDisabled",
-            json!({ "value": true }),
-        )
-        .await;
-    browser.click("Waiting", "").await;
-    for (button, row, booked) in [("Try now", "slow-1", "slow-1"), ("Resume", "bad-2", "ok-2")] {
-        browser.click(button, row).await;
-        scene
-            .until(1, &format!("ledger WHERE msg_id = '{booked}'"))
-            .await;
-    }
-    browser.click("Skip", "bad-3").await;
-    browser.click("Yes, do it", "").await;
-    scene.until(1, "ledger WHERE msg_id = 'ok-3'").await;
-    browser.click("Outbox", "").await;
-    browser.click("Retry", "receipts").await;
-    scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
-
-    // What comes between the question and the answer is left alone (W40).
-    browser.click("Dead letters", "").await;
-    browser.click("Discard all", "").await;
-    browser
-        .sees("delete for good 2 dead letters, in the name of ada")
-        .await;
-    let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
-    Postgres::run(&scene.sandbox.pool, fails_again).await;
-    browser.click("Yes, do it", "").await;
-    browser.sees("2 deleted").await;
-    scene
-        .until(
-            1,
-            "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
-        )
-        .await;
-    scene.running.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     let (scene, client) = (Scene::<Postgres>::new().await, Client::default());
     let url = serve(&scene.sandbox.pool).await;
@@ -200,22 +127,100 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     scene.running.stop().await;
 }
 
-/// W40
-#[tokio::test(flavor = "multi_thread")]
-async fn of_200_000_dead_letters_a_page_reads_and_counts_only_some() {
-    let sandbox = Postgres::fresh(2).await;
-    let fill = "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
-                SELECT int4send(n), 'orders', 'billing', 'm-' || n, 'rejected', 'no', 1, '{}', '' FROM generate_series(1, 200000) n";
-    Postgres::run(&sandbox.pool, fill).await;
-    let (url, client) = (serve(&sandbox.pool).await, Client::default());
-    for (view, says, rows) in [
-        ("dead-letters", "10,000+ dead letters", 50),
-        ("overview", "100,000+", 0),
-    ] {
-        let begun = std::time::Instant::now();
-        let page = client.get(&format!("{url}?view={view}")).await;
-        println!("{view}: {:?}", begun.elapsed());
-        assert!(page.text().contains(says), "{}", page.text());
-        assert_eq!(page.text().matches("&amp;id=").count(), rows);
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_person_finds_the_failure_reads_it_replays_it_and_sees_it_processed() {
+        let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
+        let url = serve(&scene.sandbox.pool).await;
+        look_at_every_view(
+            &browser,
+            &url,
+            scene
+                .id("inbox_dead_letters WHERE length(message_id) > 9")
+                .await,
+        )
+        .await;
+
+        browser.go(&url).await;
+        browser.sees("dead letters wait for a decision").await;
+        browser.click("dead letters", "").await;
+        browser.sees("<img src=x onerror=alert(1)>").await;
+        browser.enter("consumer", "billing").await;
+        browser.sees("2 dead letters").await;
+        browser.click("#", "bad-1").await;
+        browser.sees("the account acc-1 is closed").await;
+        browser.sees("\"amount\": 100").await;
+        scene.world.mend();
+        browser.click("Replay", "").await;
+        browser.sees("replayed and processed").await;
+        scene.sandbox.assert_stored_once("bad-1").await;
+
+        // It keeps itself up to date.
+        browser.click("Overview", "").await;
+        browser.sees("replay dead letter").await;
+        scene.broker.publish_copies("orders", order("ok-1"), 76);
+        browser.sees("\t77\t").await;
+
+        // The rest without scripts.
+        browser
+            .devtools(
+                "Emulation.setScriptExecutionDisabled",
+                json!({ "value": true }),
+            )
+            .await;
+        browser.click("Waiting", "").await;
+        for (button, row, booked) in [("Try now", "slow-1", "slow-1"), ("Resume", "bad-2", "ok-2")]
+        {
+            browser.click(button, row).await;
+            scene
+                .until(1, &format!("ledger WHERE msg_id = '{booked}'"))
+                .await;
+        }
+        browser.click("Skip", "bad-3").await;
+        browser.click("Yes, do it", "").await;
+        scene.until(1, "ledger WHERE msg_id = 'ok-3'").await;
+        browser.click("Outbox", "").await;
+        browser.click("Retry", "receipts").await;
+        scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
+
+        // What comes between the question and the answer is left alone (W40).
+        browser.click("Dead letters", "").await;
+        browser.click("Discard all", "").await;
+        browser
+            .sees("delete for good 2 dead letters, in the name of ada")
+            .await;
+        let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
+        Postgres::run(&scene.sandbox.pool, fails_again).await;
+        browser.click("Yes, do it", "").await;
+        browser.sees("2 deleted").await;
+        scene
+            .until(
+                1,
+                "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
+            )
+            .await;
+        scene.running.stop().await;
+    }
+
+    /// W40
+    #[tokio::test(flavor = "multi_thread")]
+    async fn of_200_000_dead_letters_a_page_reads_and_counts_only_some() {
+        let sandbox = Postgres::fresh(2).await;
+        let fill = "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
+                    SELECT int4send(n), 'orders', 'billing', 'm-' || n, 'rejected', 'no', 1, '{}', '' FROM generate_series(1, 200000) n";
+        Postgres::run(&sandbox.pool, fill).await;
+        let (url, client) = (serve(&sandbox.pool).await, Client::default());
+        for (view, says, rows) in [
+            ("dead-letters", "10,000+ dead letters", 50),
+            ("overview", "100,000+", 0),
+        ] {
+            let begun = std::time::Instant::now();
+            let page = client.get(&format!("{url}?view={view}")).await;
+            println!("{view}: {:?}", begun.elapsed());
+            assert!(page.text().contains(says), "{}", page.text());
+            assert_eq!(page.text().matches("&amp;id=").count(), rows);
+        }
     }
 }

@@ -28,3 +28,26 @@ pub fn unique(prefix: &str) -> String {
         now.as_nanos() % 1_000_000_000
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::environment;
+
+    #[test]
+    #[cfg_attr(
+        not(feature = "servers"),
+        ignore = "tests that need a server or the pinned compiler were not built; run `tests/run` for those"
+    )]
+    fn every_server_is_reachable() {
+        let variables = include_str!("../../compose.env").lines();
+        for (name, _) in variables.filter_map(|line| line.split_once('=')) {
+            let url = environment(name);
+            let address = url.split(['/', '@']).rfind(|part| part.contains(':'));
+            if let Err(error) = TcpStream::connect(address.unwrap_or(&url)) {
+                panic!("{name}={url} is not reachable: {error}");
+            }
+        }
+    }
+}

@@ -1,24 +1,35 @@
 //! What the guarantee tests share: a database of their own for each test, the ledger that business rows are
 //! asserted on, and a running inbox that can be stopped.
 //!
-//! Servers come from the environment (`tests/run` starts them). A missing one is a failure, never a skip.
+//! Tests that need a server are built only with the feature `servers`. They read its address from the environment, which
+//! `tests/run` sets. A missing server is a failure, never a skip.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
+#[cfg(feature = "servers")]
 pub mod child;
 pub mod clock;
 pub mod dispatch;
+#[cfg(feature = "servers")]
 pub mod http;
+#[cfg(feature = "servers")]
 pub mod kafka;
+#[cfg(feature = "servers")]
 pub mod nats;
+#[cfg(feature = "servers")]
 pub mod outage;
 pub mod proxy;
+#[cfg(feature = "servers")]
 pub mod rabbitmq;
+#[cfg(feature = "servers")]
 pub mod redis;
 pub mod round_trips;
 pub mod script;
+#[cfg(feature = "servers")]
 pub mod servers;
+#[cfg(feature = "servers")]
 pub mod settle_frames;
+#[cfg(feature = "servers")]
 pub mod sqs;
 pub mod tap;
 

@@ -298,24 +298,28 @@ async fn for_each<F: Future<Output = usize>>(name: &str, run: impl Fn(Vec<Envelo
     (many as f64 - few as f64) / MESSAGES as f64
 }
 
-#[tokio::test]
-async fn a_message_takes_no_more_allocations_than_it_took() {
-    let sandbox: Sandbox<Postgres> = Postgres::fresh(2).await;
-    let pool = &sandbox.pool;
-    let by_hand = for_each("by-hand", |messages| by_hand(pool, messages)).await;
-    let session = for_each("session", |messages| session(pool, messages)).await;
-    let framework = for_each("framework", |messages| framework(pool, messages)).await;
-    let all = 3 * (16 + 3 * MESSAGES);
-    assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
-    let (statements, runtime) = (session - by_hand, framework - session);
-    let told = format!(
-        "allocations for each message: {by_hand:.1} by hand, {statements:.1} more with the framework's statements, \
-         {runtime:.1} more with its runtime"
-    );
-    println!("{told}");
-    // A message costs the runtime a whole number. The rest is start and stop, which differ a little between runs.
-    assert!(
-        statements <= STATEMENTS && runtime.round() <= RUNTIME,
-        "{told}"
-    );
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_message_takes_no_more_allocations_than_it_took() {
+        let sandbox: Sandbox<Postgres> = Postgres::fresh(2).await;
+        let pool = &sandbox.pool;
+        let by_hand = for_each("by-hand", |messages| by_hand(pool, messages)).await;
+        let session = for_each("session", |messages| session(pool, messages)).await;
+        let framework = for_each("framework", |messages| framework(pool, messages)).await;
+        let all = 3 * (16 + 3 * MESSAGES);
+        assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
+        let (statements, runtime) = (session - by_hand, framework - session);
+        let told = format!(
+            "allocations for each message: {by_hand:.1} by hand, {statements:.1} more with the framework's statements, \
+             {runtime:.1} more with its runtime"
+        );
+        println!("{told}");
+        // A message costs the runtime a whole number. The rest is start and stop, which differ a little between runs.
+        assert!(
+            statements <= STATEMENTS && runtime.round() <= RUNTIME,
+            "{told}"
+        );
+    }
 }

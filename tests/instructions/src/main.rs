@@ -1,4 +1,4 @@
-//! `tests/run --test instructions`: how many instructions a message takes, counted by callgrind, and whether
+//! `tests/run --all --test instructions`: how many instructions a message takes, counted by callgrind, and whether
 //! that is within the bounds in `bounds.txt`. With `--renew` it writes the bounds anew.
 //!
 //! Each case runs in a process of its own, once for some messages and once for more: the difference is theirs,
@@ -27,7 +27,7 @@ const BOUNDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bounds.txt");
 
 const HEAD: &str = "\
 # Instructions for each message, at most: what was measured and a tenth more. Written by
-#     INBOX_BLESS=1 tests/run --test instructions
+#     INBOX_BLESS=1 tests/run --all --test instructions
 # A change that raises one says in its message what the instructions are for.
 ";
 
@@ -79,7 +79,7 @@ fn compare() -> ExitCode {
     }
     eprintln!(
         "error: the instructions for each message are not within their bounds\n  help: find what takes them \
-         (callgrind_annotate); if they are worth it: INBOX_BLESS=1 tests/run --test instructions"
+         (callgrind_annotate); if they are worth it: INBOX_BLESS=1 tests/run --all --test instructions"
     );
     ExitCode::FAILURE
 }

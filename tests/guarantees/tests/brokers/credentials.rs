@@ -144,41 +144,6 @@ fn wanting(password: &str) -> &'static str {
     .leak()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn kafka_names_a_wrong_password_and_goes_on_with_a_new_one() {
-    let mut server = OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", wanting("hunter2"));
-    let brokers = server.url("KAFKA_BROKERS");
-    let vault = Vault::new(Endpoint::new(&brokers).user("inbox", "hunter2"));
-    let cluster = Kafka::from_provider(provider(&vault)).set("sasl.mechanisms", "PLAIN");
-    // What is set on a source alone must reach the client that asks for the topic's settings too.
-    let source = cluster
-        .topic("orders")
-        .group("billing")
-        .set("security.protocol", "sasl_plaintext")
-        .set("reconnect.backoff.max.ms", "500")
-        .set("session.timeout.ms", "6000");
-    let publisher = cluster
-        .publisher()
-        .set("security.protocol", "sasl_plaintext");
-    let rotate = async {
-        block_in_place(|| server.restart_with("KAFKA_EXTRA_CONF", wanting("hunter3")));
-        // The client itself does not tell this from a broker that is away.
-        let needs = Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
-        let (asked, opened) = tokio::join!(source.learn(&needs), source.open(NonZeroUsize::MIN));
-        for told in [
-            asked.unwrap_err().to_string(),
-            opened.unwrap_err().to_string(),
-        ] {
-            assert!(
-                told.contains("refuses the credentials") && !told.contains("hunter"),
-                "{told}"
-            );
-        }
-        Endpoint::new(&brokers).user("inbox", "hunter3")
-    };
-    survives_a_rotation(&vault, source.clone(), (publisher, "orders"), rotate).await;
-}
-
 #[inbox_handler(consumer = "billing", timeout = "10m")]
 async fn wait_for_row(_: OrderPlaced, tx: &mut Tx<MySql>) -> Result<(), HandlerError> {
     // Unlike `SLEEP`, this does not notice that its client is gone.
@@ -193,7 +158,7 @@ async fn wait_for_row(_: OrderPlaced, tx: &mut Tx<MySql>) -> Result<(), HandlerE
 async fn mysql_ends_a_statement_with_the_pools_new_password() {
     let sandbox = MySql::fresh(3).await;
     let name = unique("u");
-    let user = format!("{name}@127.0.0.1");
+    let user = format!("{name}@'%'");
     MySql::run(
         &sandbox.pool,
         &format!("CREATE USER {user} IDENTIFIED BY 'old'; GRANT ALL ON * TO {user}"),
@@ -230,4 +195,44 @@ async fn mysql_ends_a_statement_with_the_pools_new_password() {
     pool.set_connect_options(options.password("new"));
     running.stop().await;
     eventually("its statement is ended", || async { waiting().await == 0 }).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn kafka_names_a_wrong_password_and_goes_on_with_a_new_one() {
+        let mut server = OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", wanting("hunter2"));
+        let brokers = server.url("KAFKA_BROKERS");
+        let vault = Vault::new(Endpoint::new(&brokers).user("inbox", "hunter2"));
+        let cluster = Kafka::from_provider(provider(&vault)).set("sasl.mechanisms", "PLAIN");
+        // What is set on a source alone must reach the client that asks for the topic's settings too.
+        let source = cluster
+            .topic("orders")
+            .group("billing")
+            .set("security.protocol", "sasl_plaintext")
+            .set("reconnect.backoff.max.ms", "500")
+            .set("session.timeout.ms", "6000");
+        let publisher = cluster
+            .publisher()
+            .set("security.protocol", "sasl_plaintext");
+        let rotate = async {
+            block_in_place(|| server.restart_with("KAFKA_EXTRA_CONF", wanting("hunter3")));
+            // The client itself does not tell this from a broker that is away.
+            let needs = Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
+            let (asked, opened) =
+                tokio::join!(source.learn(&needs), source.open(NonZeroUsize::MIN));
+            for told in [
+                asked.unwrap_err().to_string(),
+                opened.unwrap_err().to_string(),
+            ] {
+                assert!(
+                    told.contains("refuses the credentials") && !told.contains("hunter"),
+                    "{told}"
+                );
+            }
+            Endpoint::new(&brokers).user("inbox", "hunter3")
+        };
+        survives_a_rotation(&vault, source.clone(), (publisher, "orders"), rotate).await;
+    }
 }

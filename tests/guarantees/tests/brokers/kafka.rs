@@ -59,6 +59,8 @@ impl Scene {
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "3m")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -136,38 +138,42 @@ on_each_database! {
         assert_eq!(topic.committed().await, [7]);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn of_three_processes_in_a_group_one_is_killed_and_each_message_is_processed_once() {
-        const MESSAGES: usize = 120;
-        let sandbox = Db::fresh(5).await;
-        let topic = TestTopic::new(4).await;
-        let orders = Orders {
-            database: sandbox.url.clone(),
-            kafka: Some(topic.brokers.clone()),
-            queue: topic.name.clone(),
-            under_load: true,
-            ..Orders::default()
-        };
-        let mut first = Consumer::start(PROGRAM, &orders);
-        let mut second = Consumer::start(PROGRAM, &orders);
-        topic.until_members(2).await;
-        for n in 0..MESSAGES {
-            topic.publish_to((n % 4) as i32, &order(&format!("m-{n}")), Some(br#"{"account":"acc-1","amount":100}"#)).await;
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn of_three_processes_in_a_group_one_is_killed_and_each_message_is_processed_once() {
+            const MESSAGES: usize = 120;
+            let sandbox = Db::fresh(5).await;
+            let topic = TestTopic::new(4).await;
+            let orders = Orders {
+                database: sandbox.url.clone(),
+                kafka: Some(topic.brokers.clone()),
+                queue: topic.name.clone(),
+                under_load: true,
+                ..Orders::default()
+            };
+            let mut first = Consumer::start(PROGRAM, &orders);
+            let mut second = Consumer::start(PROGRAM, &orders);
+            topic.until_members(2).await;
+            for n in 0..MESSAGES {
+                topic.publish_to((n % 4) as i32, &order(&format!("m-{n}")), Some(br#"{"account":"acc-1","amount":100}"#)).await;
+            }
+            // Both have a share.
+            first.until_many("step 5", 3).await;
+            second.until_many("step 5", 3).await;
+            first.kill().await;
+            let third = Consumer::start(PROGRAM, &orders);
+            topic.until_committed().await;
+            topic.until_members(2).await;
+            for n in 0..MESSAGES {
+                sandbox.assert_stored_once(&format!("m-{n}")).await;
+            }
+            assert_eq!(sandbox.ledger_total().await, MESSAGES as i64);
+            assert_eq!(sandbox.dead_letters().await.len(), 0);
+            second.stop().await;
+            third.stop().await;
         }
-        // Both have a share.
-        first.until_many("step 5", 3).await;
-        second.until_many("step 5", 3).await;
-        first.kill().await;
-        let third = Consumer::start(PROGRAM, &orders);
-        topic.until_committed().await;
-        topic.until_members(2).await;
-        for n in 0..MESSAGES {
-            sandbox.assert_stored_once(&format!("m-{n}")).await;
-        }
-        assert_eq!(sandbox.ledger_total().await, MESSAGES as i64);
-        assert_eq!(sandbox.dead_letters().await.len(), 0);
-        second.stop().await;
-        third.stop().await;
     }
 }
 
@@ -192,41 +198,6 @@ async fn publish(topic: &TestTopic, numbers: Range<usize>) {
 
 async fn sandbox() -> Sandbox<Postgres> {
     Postgres::fresh(8).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn while_the_database_is_away_nothing_is_committed_and_afterwards_all_is_processed_once() {
-    let server = OwnServer::start("postgres");
-    let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
-    let sandbox = Sandbox::on_server(&admin, &app, 5).await;
-    let topic = TestTopic::new(2).await;
-    let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-    let built = builder.concurrency(2).prefetch(10).build().await.unwrap();
-    tokio::task::block_in_place(|| server.stop());
-    for n in 0..10 {
-        let payload: &[u8] = br#"{"account":"acc-1","amount":100}"#;
-        topic
-            .publish_to(n % 2, &order(&format!("m-{n}")), Some(payload))
-            .await;
-    }
-    let running = Running::start(built);
-    eventually("all are taken", || async {
-        (0..10).all(|n| record.deliveries(&format!("m-{n}")) == 1)
-    })
-    .await;
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    assert_eq!(topic.committed().await, [0, 0]);
-    assert!(record.acks().is_empty());
-    assert_eq!(record.hand_backs(), 0);
-
-    tokio::task::block_in_place(|| server.again());
-    topic.until_committed().await;
-    running.stop().await;
-    for n in 0..10 {
-        let id = format!("m-{n}");
-        sandbox.assert_stored_once(&id).await;
-        assert_eq!(sandbox.attempts(&id).await, 0, "{id}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -335,53 +306,6 @@ async fn behind_a_new_assignment_a_record_costs_no_transaction_besides_its_own()
         assert_eq!(record.acks().len(), 40);
     }
     assert_eq!(sandbox.ledger_total().await, 80);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_record_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_do_not() {
-    const INNOCENTS: i64 = 40;
-    let sandbox = sandbox().await;
-    let topic = TestTopic::new(1).await;
-    let orders = Orders {
-        database: sandbox.url.clone(),
-        kafka: Some(topic.brokers.clone()),
-        queue: topic.name.clone(),
-        killer: Some("killer".to_owned()),
-        under_load: true,
-        ..Orders::default()
-    };
-    for n in 0..INNOCENTS {
-        if n == INNOCENTS / 2 {
-            topic.publish(order("killer").key("killer")).await;
-        }
-        let id = format!("m-{n}");
-        topic.publish(order(&id).key(id.as_str())).await;
-    }
-    let mut kills = 0;
-    let last = loop {
-        let mut consumer = Consumer::start(PROGRAM, &orders);
-        eventually("it kills, or is given up", || {
-            let (is_dead, sandbox) = (consumer.is_dead(), &sandbox);
-            async move { is_dead || !sandbox.dead_letters().await.is_empty() }
-        })
-        .await;
-        if !consumer.is_dead() {
-            break consumer;
-        }
-        kills += 1;
-        assert!(kills < 10, "the message kills for ever");
-    };
-    // The first delivery is not counted; max_attempts is 5.
-    assert!((5..=7).contains(&kills), "{kills} kills");
-    topic.until_committed().await;
-    last.stop().await;
-    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-    assert_eq!(sandbox.ledger_total().await, INNOCENTS);
-    for n in 0..INNOCENTS {
-        sandbox.assert_stored_once(&format!("m-{n}")).await;
-    }
-    let counted = "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'";
-    assert_eq!(Postgres::number(&sandbox.pool, counted).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -547,146 +471,6 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_taken_for_dead_commits_nothing_when_it_wakes_up() {
-    let sandbox = sandbox().await;
-    let topic = TestTopic::new(1).await;
-    let orders = Orders {
-        database: sandbox.url.clone(),
-        kafka: Some(topic.brokers.clone()),
-        queue: topic.name.clone(),
-        ..Orders::default()
-    };
-    topic.publish(order("m-0")).await;
-    // It is done in the database, and stopped before it can say so.
-    let waiting = Orders {
-        wait_at: Some(inbox_guarantees::child::number(
-            inbox_runtime::testing::Step::BeforeAck,
-        )),
-        ..orders.clone()
-    };
-    let mut sleeper = Consumer::start(PROGRAM, &waiting);
-    sleeper.until("step 6 m-0").await;
-    sleeper.pause();
-    let other = Consumer::start(PROGRAM, &orders);
-    topic.until_committed().await;
-    publish(&topic, 1..50).await;
-    topic.until_committed().await;
-    sleeper.resume();
-    sleeper.go().await;
-    topic.until_members(2).await;
-    topic.publish(order("m-50")).await;
-    topic.until_committed().await;
-    assert_eq!(topic.committed().await, [51]);
-    sleeper.stop().await;
-    other.stop().await;
-    assert_eq!(topic.committed().await, [51], "nothing goes back");
-    for n in 0..=50 {
-        sandbox.assert_stored_once(&format!("m-{n}")).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_crashes_and_comes_back_costs_no_message() {
-    let server = OwnServer::start("kafka");
-    let sandbox = sandbox().await;
-    let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 2, &[]).await;
-    let scene = Scene::new();
-    topic.publish(order("slow-0")).await;
-    for n in 1..20 {
-        topic
-            .publish(order(&format!("m-{n}")).key(format!("{n}")))
-            .await;
-    }
-    let (builder, _) = one_by_one(&sandbox, &scene, topic.source());
-    let running = Running::start(builder.concurrency(2).build().await.unwrap());
-    eventually("some are done", || async {
-        sandbox.ledger_total().await >= 5
-    })
-    .await;
-    tokio::task::block_in_place(|| server.crash());
-    scene.pass(2);
-    tokio::task::block_in_place(|| server.again());
-    for n in 20..30 {
-        topic
-            .publish(order(&format!("m-{n}")).key(format!("{n}")))
-            .await;
-    }
-    topic.until_committed().await;
-    running.stop().await;
-    sandbox.assert_stored_once("slow-0").await;
-    for n in 1..30 {
-        sandbox.assert_stored_once(&format!("m-{n}")).await;
-    }
-}
-
-/// Members come, go, die and sleep while records come, three in ten of them a second time.
-#[tokio::test(flavor = "multi_thread")]
-async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
-    let sandbox = sandbox().await;
-    let topic = TestTopic::new(4).await;
-    let is_over = AtomicBool::new(false);
-    let orders = Orders {
-        database: sandbox.url.clone(),
-        kafka: Some(topic.brokers.clone()),
-        queue: topic.name.clone(),
-        under_load: true,
-        ..Orders::default()
-    };
-    let publishing = async {
-        let mut messages = 0;
-        while !is_over.load(Ordering::Relaxed) {
-            let (n, id) = (messages, format!("m-{messages}"));
-            messages += 1;
-            let copies = if n % 10 < 3 { 2 } else { 1 };
-            for copy in 0..copies {
-                // A copy may be in another partition.
-                let key = format!("{}", n + copy);
-                topic.publish(order(&id).key(key)).await;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        messages
-    };
-    let changing = async {
-        let mut members = vec![Consumer::start(PROGRAM, &orders)];
-        for change in 0..6 {
-            let mut new = Consumer::start(PROGRAM, &orders);
-            new.until_many("step 1", 5).await;
-            members.push(new);
-            let old = members.remove(0);
-            match change % 3 {
-                0 => drop(old.kill().await),
-                1 => drop(old.stop().await),
-                _ => {
-                    // Longer than its session lasts.
-                    old.pause();
-                    tokio::time::sleep(Duration::from_secs(8)).await;
-                    old.resume();
-                    members.push(old);
-                }
-            }
-        }
-        is_over.store(true, Ordering::Relaxed);
-        members
-    };
-    let (members, messages) = tokio::join!(changing, publishing);
-    topic.until_committed().await;
-    for member in members {
-        member.stop().await;
-    }
-    assert_eq!(topic.committed().await, topic.ends().await);
-    assert_eq!(sandbox.balance("acc-1").await, 100 * i64::from(messages));
-    let billed = "SELECT count(DISTINCT msg_id) FROM ledger";
-    assert_eq!(
-        Postgres::number(&sandbox.pool, billed).await,
-        i64::from(messages)
-    );
-    assert_eq!(sandbox.claims_total().await, i64::from(messages));
-    assert_eq!(sandbox.ledger_total().await, i64::from(messages));
-    assert_eq!(sandbox.dead_letters().await, [""; 0]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_group_that_is_set_back_finds_duplicates_alone() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(2).await;
@@ -782,20 +566,6 @@ async fn what_transactions_leave_in_the_log_is_no_lag() {
     running.stop().await;
     assert_eq!(record.acks().len(), 2);
     assert_eq!(sandbox.ledger_total().await, 2);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_keeps_no_metadata_costs_no_message() {
-    let server = OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", "offset.metadata.max.bytes=20");
-    let sandbox = sandbox().await;
-    let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 1, &[]).await;
-    topic.publish(order("m-0")).await;
-    let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-    let running = Running::start(builder.build().await.unwrap());
-    eventually("it is acked", || async { record.acks().len() == 1 }).await;
-    topic.until_committed().await;
-    running.stop().await;
-    sandbox.assert_stored_once("m-0").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1150,4 +920,246 @@ async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
     assert_eq!(event.type_name().as_deref(), Some("OrderPlaced"));
     let id = event.identify(inbox_core::IdFrom::MessageId, &source.id_sources(), None);
     assert_eq!(id.unwrap().as_str(), "5:/shop:e-1");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn while_the_database_is_away_nothing_is_committed_and_afterwards_all_is_processed_once()
+    {
+        let server = OwnServer::start("postgres");
+        let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
+        let sandbox = Sandbox::on_server(&admin, &app, 5).await;
+        let topic = TestTopic::new(2).await;
+        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
+        let built = builder.concurrency(2).prefetch(10).build().await.unwrap();
+        tokio::task::block_in_place(|| server.stop());
+        for n in 0..10 {
+            let payload: &[u8] = br#"{"account":"acc-1","amount":100}"#;
+            topic
+                .publish_to(n % 2, &order(&format!("m-{n}")), Some(payload))
+                .await;
+        }
+        let running = Running::start(built);
+        eventually("all are taken", || async {
+            (0..10).all(|n| record.deliveries(&format!("m-{n}")) == 1)
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert_eq!(topic.committed().await, [0, 0]);
+        assert!(record.acks().is_empty());
+        assert_eq!(record.hand_backs(), 0);
+
+        tokio::task::block_in_place(|| server.again());
+        topic.until_committed().await;
+        running.stop().await;
+        for n in 0..10 {
+            let id = format!("m-{n}");
+            sandbox.assert_stored_once(&id).await;
+            assert_eq!(sandbox.attempts(&id).await, 0, "{id}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_record_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_do_not() {
+        const INNOCENTS: i64 = 40;
+        let sandbox = sandbox().await;
+        let topic = TestTopic::new(1).await;
+        let orders = Orders {
+            database: sandbox.url.clone(),
+            kafka: Some(topic.brokers.clone()),
+            queue: topic.name.clone(),
+            killer: Some("killer".to_owned()),
+            under_load: true,
+            ..Orders::default()
+        };
+        for n in 0..INNOCENTS {
+            if n == INNOCENTS / 2 {
+                topic.publish(order("killer").key("killer")).await;
+            }
+            let id = format!("m-{n}");
+            topic.publish(order(&id).key(id.as_str())).await;
+        }
+        let mut kills = 0;
+        let last = loop {
+            let mut consumer = Consumer::start(PROGRAM, &orders);
+            eventually("it kills, or is given up", || {
+                let (is_dead, sandbox) = (consumer.is_dead(), &sandbox);
+                async move { is_dead || !sandbox.dead_letters().await.is_empty() }
+            })
+            .await;
+            if !consumer.is_dead() {
+                break consumer;
+            }
+            kills += 1;
+            assert!(kills < 10, "the message kills for ever");
+        };
+        // The first delivery is not counted; max_attempts is 5.
+        assert!((5..=7).contains(&kills), "{kills} kills");
+        topic.until_committed().await;
+        last.stop().await;
+        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+        assert_eq!(sandbox.ledger_total().await, INNOCENTS);
+        for n in 0..INNOCENTS {
+            sandbox.assert_stored_once(&format!("m-{n}")).await;
+        }
+        let counted = "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'";
+        assert_eq!(Postgres::number(&sandbox.pool, counted).await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_taken_for_dead_commits_nothing_when_it_wakes_up() {
+        let sandbox = sandbox().await;
+        let topic = TestTopic::new(1).await;
+        let orders = Orders {
+            database: sandbox.url.clone(),
+            kafka: Some(topic.brokers.clone()),
+            queue: topic.name.clone(),
+            ..Orders::default()
+        };
+        topic.publish(order("m-0")).await;
+        // It is done in the database, and stopped before it can say so.
+        let waiting = Orders {
+            wait_at: Some(inbox_guarantees::child::number(
+                inbox_runtime::testing::Step::BeforeAck,
+            )),
+            ..orders.clone()
+        };
+        let mut sleeper = Consumer::start(PROGRAM, &waiting);
+        sleeper.until("step 6 m-0").await;
+        sleeper.pause();
+        let other = Consumer::start(PROGRAM, &orders);
+        topic.until_committed().await;
+        publish(&topic, 1..50).await;
+        topic.until_committed().await;
+        sleeper.resume();
+        sleeper.go().await;
+        topic.until_members(2).await;
+        topic.publish(order("m-50")).await;
+        topic.until_committed().await;
+        assert_eq!(topic.committed().await, [51]);
+        sleeper.stop().await;
+        other.stop().await;
+        assert_eq!(topic.committed().await, [51], "nothing goes back");
+        for n in 0..=50 {
+            sandbox.assert_stored_once(&format!("m-{n}")).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_broker_that_crashes_and_comes_back_costs_no_message() {
+        let server = OwnServer::start("kafka");
+        let sandbox = sandbox().await;
+        let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 2, &[]).await;
+        let scene = Scene::new();
+        topic.publish(order("slow-0")).await;
+        for n in 1..20 {
+            topic
+                .publish(order(&format!("m-{n}")).key(format!("{n}")))
+                .await;
+        }
+        let (builder, _) = one_by_one(&sandbox, &scene, topic.source());
+        let running = Running::start(builder.concurrency(2).build().await.unwrap());
+        eventually("some are done", || async {
+            sandbox.ledger_total().await >= 5
+        })
+        .await;
+        tokio::task::block_in_place(|| server.crash());
+        scene.pass(2);
+        tokio::task::block_in_place(|| server.again());
+        for n in 20..30 {
+            topic
+                .publish(order(&format!("m-{n}")).key(format!("{n}")))
+                .await;
+        }
+        topic.until_committed().await;
+        running.stop().await;
+        sandbox.assert_stored_once("slow-0").await;
+        for n in 1..30 {
+            sandbox.assert_stored_once(&format!("m-{n}")).await;
+        }
+    }
+
+    /// Members come, go, die and sleep while records come, three in ten of them a second time.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
+        let sandbox = sandbox().await;
+        let topic = TestTopic::new(4).await;
+        let is_over = AtomicBool::new(false);
+        let orders = Orders {
+            database: sandbox.url.clone(),
+            kafka: Some(topic.brokers.clone()),
+            queue: topic.name.clone(),
+            under_load: true,
+            ..Orders::default()
+        };
+        let publishing = async {
+            let mut messages = 0;
+            while !is_over.load(Ordering::Relaxed) {
+                let (n, id) = (messages, format!("m-{messages}"));
+                messages += 1;
+                let copies = if n % 10 < 3 { 2 } else { 1 };
+                for copy in 0..copies {
+                    // A copy may be in another partition.
+                    let key = format!("{}", n + copy);
+                    topic.publish(order(&id).key(key)).await;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            messages
+        };
+        let changing = async {
+            let mut members = vec![Consumer::start(PROGRAM, &orders)];
+            for change in 0..6 {
+                let mut new = Consumer::start(PROGRAM, &orders);
+                new.until_many("step 1", 5).await;
+                members.push(new);
+                let old = members.remove(0);
+                match change % 3 {
+                    0 => drop(old.kill().await),
+                    1 => drop(old.stop().await),
+                    _ => {
+                        // Longer than its session lasts.
+                        old.pause();
+                        tokio::time::sleep(Duration::from_secs(8)).await;
+                        old.resume();
+                        members.push(old);
+                    }
+                }
+            }
+            is_over.store(true, Ordering::Relaxed);
+            members
+        };
+        let (members, messages) = tokio::join!(changing, publishing);
+        topic.until_committed().await;
+        for member in members {
+            member.stop().await;
+        }
+        assert_eq!(topic.committed().await, topic.ends().await);
+        assert_eq!(sandbox.balance("acc-1").await, 100 * i64::from(messages));
+        let billed = "SELECT count(DISTINCT msg_id) FROM ledger";
+        assert_eq!(
+            Postgres::number(&sandbox.pool, billed).await,
+            i64::from(messages)
+        );
+        assert_eq!(sandbox.claims_total().await, i64::from(messages));
+        assert_eq!(sandbox.ledger_total().await, i64::from(messages));
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_broker_that_keeps_no_metadata_costs_no_message() {
+        let server =
+            OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", "offset.metadata.max.bytes=20");
+        let sandbox = sandbox().await;
+        let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 1, &[]).await;
+        topic.publish(order("m-0")).await;
+        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
+        let running = Running::start(builder.build().await.unwrap());
+        eventually("it is acked", || async { record.acks().len() == 1 }).await;
+        topic.until_committed().await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-0").await;
+    }
 }

@@ -7,11 +7,15 @@ mod group_settle;
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod rabbitmq_adapter;
 mod rabbitmq_queues;
 mod redis;
 mod relay;
 mod scene;
-mod senders;
 mod sqs;
 mod surroundings;
 mod webhooks;
+
+mod slow {
+    mod senders;
+}

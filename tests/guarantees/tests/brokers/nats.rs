@@ -34,6 +34,8 @@ fn ack_wait(wait: Duration) -> serde_json::Value {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 4, timeout = "3m")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -844,98 +846,6 @@ async fn several_inboxes_share_one_consumer_and_what_one_leaves_another_takes() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_crash_of_the_broker_the_inbox_goes_on_by_itself() {
-    for is_crash in [true, false] {
-        let server = OwnServer::start("nats");
-        let url = server.url("NATS_URL");
-        let sandbox = Postgres::fresh(5).await;
-        let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
-        let scene = Scene::new();
-        let builder = Inbox::builder(sandbox.pool.clone()).serve(postgres::charge::handler());
-        let (builder, record) = recorded(builder, &scene, stream.source());
-        let inbox = builder.concurrency(2).prefetch(4).build().await.unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
-        stream.publish(order("m-1")).await;
-        // All bill one account: behind a slow one it would wait for the row.
-        eventually("the first is billed", || async {
-            sandbox.ledger_total().await == 1
-        })
-        .await;
-        for id in ["slow-2", "slow-3", "m-4"] {
-            stream.publish(order(id)).await;
-        }
-        let at_once = if is_shared() { 1 } else { 2 };
-        eventually("the slow ones run", || async {
-            let slow = ["slow-2", "slow-3"];
-            slow.iter()
-                .filter(|id| scene.entries(id).len() == 1)
-                .count()
-                >= at_once
-        })
-        .await;
-        tokio::task::block_in_place(|| {
-            if is_crash {
-                server.crash()
-            } else {
-                server.stop()
-            }
-        });
-        scene.pass(2);
-        // What was not begun by then is left to the redelivery.
-        let done = 1 + i64::try_from(at_once).unwrap();
-        eventually("the work goes on without the broker", || async {
-            sandbox.ledger_total().await >= done
-        })
-        .await;
-        until_reported(&monitor, &["cannot be connected to"]).await;
-        let before = record.opened();
-        tokio::task::block_in_place(|| server.again());
-
-        eventually("the source is open again", || async {
-            record.opened().1 == before.1 + 1
-        })
-        .await;
-        let stream = stream.after_restart().await;
-        stream.publish(order("m-5")).await;
-        stream.until_all_acked().await;
-        running.stop().await;
-        for id in ["m-1", "slow-2", "slow-3", "m-4", "m-5"] {
-            sandbox.assert_stored_once(id).await;
-            assert_eq!(sandbox.attempts(id).await, 0, "{id}");
-        }
-        assert_eq!(scene.entries("slow-2").len(), 1);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_hangs_is_noticed() {
-    let server = OwnServer::start("nats");
-    let url = server.url("NATS_URL");
-    let sandbox = Postgres::fresh(5).await;
-    let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
-    let scene = Scene::new();
-    let inbox = of(&sandbox, &scene)
-        .source("orders", stream.source())
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
-    stream.publish(order("m-1")).await;
-    stream.until_all_acked().await;
-    tokio::task::block_in_place(|| server.pause());
-    until_reported(&monitor, &["silent for 15s"]).await;
-    tokio::task::block_in_place(|| server.resume());
-    stream.publish(order("m-2")).await;
-    stream.until_all_acked().await;
-    running.stop().await;
-    for id in ["m-1", "m-2"] {
-        sandbox.assert_stored_once(id).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
     let url = environment("NATS_URL");
     let day = Duration::from_secs(24 * 60 * 60);
@@ -1039,29 +949,125 @@ async fn a_publisher_waits_until_the_message_is_stored() {
     sandbox.assert_stored_once("m-1").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_publisher_connects_again_after_its_server_came_back() {
-    let server = OwnServer::start("nats");
-    let url = server.url("NATS_URL");
-    let stream = TestStream::on(&url, json!({}), json!({})).await;
-    let publisher = Nats::new(&url).publisher();
-    publisher
-        .publish(&stream.subject(), &order("m-1"))
-        .await
-        .unwrap();
-    tokio::task::block_in_place(|| server.crash());
-    publisher
-        .publish(&stream.subject(), &order("m-2"))
-        .await
-        .unwrap_err();
-    tokio::task::block_in_place(|| server.again());
-    let stream = stream.after_restart().await;
-    eventually("it is published", || async {
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn after_a_crash_of_the_broker_the_inbox_goes_on_by_itself() {
+        for is_crash in [true, false] {
+            let server = OwnServer::start("nats");
+            let url = server.url("NATS_URL");
+            let sandbox = Postgres::fresh(5).await;
+            let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
+            let scene = Scene::new();
+            let builder = Inbox::builder(sandbox.pool.clone()).serve(postgres::charge::handler());
+            let (builder, record) = recorded(builder, &scene, stream.source());
+            let inbox = builder.concurrency(2).prefetch(4).build().await.unwrap();
+            let monitor = inbox.monitor();
+            let running = Running::start(inbox);
+            stream.publish(order("m-1")).await;
+            // All bill one account: behind a slow one it would wait for the row.
+            eventually("the first is billed", || async {
+                sandbox.ledger_total().await == 1
+            })
+            .await;
+            for id in ["slow-2", "slow-3", "m-4"] {
+                stream.publish(order(id)).await;
+            }
+            let at_once = if is_shared() { 1 } else { 2 };
+            eventually("the slow ones run", || async {
+                let slow = ["slow-2", "slow-3"];
+                slow.iter()
+                    .filter(|id| scene.entries(id).len() == 1)
+                    .count()
+                    >= at_once
+            })
+            .await;
+            tokio::task::block_in_place(|| {
+                if is_crash {
+                    server.crash()
+                } else {
+                    server.stop()
+                }
+            });
+            scene.pass(2);
+            // What was not begun by then is left to the redelivery.
+            let done = 1 + i64::try_from(at_once).unwrap();
+            eventually("the work goes on without the broker", || async {
+                sandbox.ledger_total().await >= done
+            })
+            .await;
+            until_reported(&monitor, &["cannot be connected to"]).await;
+            let before = record.opened();
+            tokio::task::block_in_place(|| server.again());
+
+            eventually("the source is open again", || async {
+                record.opened().1 == before.1 + 1
+            })
+            .await;
+            let stream = stream.after_restart().await;
+            stream.publish(order("m-5")).await;
+            stream.until_all_acked().await;
+            running.stop().await;
+            for id in ["m-1", "slow-2", "slow-3", "m-4", "m-5"] {
+                sandbox.assert_stored_once(id).await;
+                assert_eq!(sandbox.attempts(id).await, 0, "{id}");
+            }
+            assert_eq!(scene.entries("slow-2").len(), 1);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_that_hangs_is_noticed() {
+        let server = OwnServer::start("nats");
+        let url = server.url("NATS_URL");
+        let sandbox = Postgres::fresh(5).await;
+        let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
+        let scene = Scene::new();
+        let inbox = of(&sandbox, &scene)
+            .source("orders", stream.source())
+            .build()
+            .await
+            .unwrap();
+        let monitor = inbox.monitor();
+        let running = Running::start(inbox);
+        stream.publish(order("m-1")).await;
+        stream.until_all_acked().await;
+        tokio::task::block_in_place(|| server.pause());
+        until_reported(&monitor, &["silent for 15s"]).await;
+        tokio::task::block_in_place(|| server.resume());
+        stream.publish(order("m-2")).await;
+        stream.until_all_acked().await;
+        running.stop().await;
+        for id in ["m-1", "m-2"] {
+            sandbox.assert_stored_once(id).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publisher_connects_again_after_its_server_came_back() {
+        let server = OwnServer::start("nats");
+        let url = server.url("NATS_URL");
+        let stream = TestStream::on(&url, json!({}), json!({})).await;
+        let publisher = Nats::new(&url).publisher();
+        publisher
+            .publish(&stream.subject(), &order("m-1"))
+            .await
+            .unwrap();
+        tokio::task::block_in_place(|| server.crash());
         publisher
             .publish(&stream.subject(), &order("m-2"))
             .await
-            .is_ok()
-    })
-    .await;
-    assert_eq!(stream.seen().await.pending, 2);
+            .unwrap_err();
+        tokio::task::block_in_place(|| server.again());
+        let stream = stream.after_restart().await;
+        eventually("it is published", || async {
+            publisher
+                .publish(&stream.subject(), &order("m-2"))
+                .await
+                .is_ok()
+        })
+        .await;
+        assert_eq!(stream.seen().await.pending, 2);
+    }
 }

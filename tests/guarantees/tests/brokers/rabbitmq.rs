@@ -27,6 +27,8 @@ use super::scene::{Scene, recorded};
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     // A broker can take half a minute to stop, and slow messages outlive that.
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 4, timeout = "3m")]
     pub(super) async fn charge(
@@ -448,27 +450,6 @@ on_each_database! {
     }
 }
 
-/// One broker for all three databases: starting it is what costs.
-#[tokio::test(flavor = "multi_thread")]
-async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
-    let server = OwnServer::start("rabbitmq");
-    let url = server.url("AMQP_URL");
-    let restart = Barrier::new(4);
-    let restarting = async {
-        for command in [OwnServer::stop, OwnServer::again] {
-            restart.wait().await;
-            tokio::task::block_in_place(|| command(&server));
-            restart.wait().await;
-        }
-    };
-    tokio::join!(
-        restarting,
-        Box::pin(postgres::across_a_restart(&url, &restart)),
-        Box::pin(mysql::across_a_restart(&url, &restart)),
-        Box::pin(sqlite::across_a_restart(&url, &restart))
-    );
-}
-
 /// A quorum queue that gives a message to a dead letter queue at its third delivery.
 async fn limited_queue() -> (TestQueue, TestQueue) {
     let dead = TestQueue::new(QueueKind::Classic).await;
@@ -526,4 +507,29 @@ async fn lost_commits_and_outages_do_not_spend_the_delivery_limit_on_postgres() 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_commits_and_outages_do_not_spend_the_delivery_limit_on_mysql() {
     lost_commits_and_outages(mysql::charge::handler()).await;
+}
+
+mod slow {
+    use super::*;
+
+    /// One broker for all three databases: starting it is what costs.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
+        let server = OwnServer::start("rabbitmq");
+        let url = server.url("AMQP_URL");
+        let restart = Barrier::new(4);
+        let restarting = async {
+            for command in [OwnServer::stop, OwnServer::again] {
+                restart.wait().await;
+                tokio::task::block_in_place(|| command(&server));
+                restart.wait().await;
+            }
+        };
+        tokio::join!(
+            restarting,
+            Box::pin(postgres::across_a_restart(&url, &restart)),
+            Box::pin(mysql::across_a_restart(&url, &restart)),
+            Box::pin(sqlite::across_a_restart(&url, &restart))
+        );
+    }
 }

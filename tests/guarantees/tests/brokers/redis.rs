@@ -286,45 +286,6 @@ async fn idle_consumers_are_deleted_unless_something_is_pending_for_them() {
 }
 
 #[tokio::test]
-async fn build_warns_of_eviction_once_on_a_server_that_forbids_config() {
-    let (log, _guard) = EventLog::of_thread();
-    let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
-    let stream = TestStream::on(server.url("REDIS_URL")).await;
-    stream
-        .run("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru")
-        .await;
-    stream
-        .run("ACL SETUSER shop on >secret ~$key +@stream +eval +info")
-        .await;
-    let broker = Redis::new(format!("redis://shop:secret@{}", stream.server()));
-    let inbox = billing(&sandbox, broker.stream(&stream.key, GROUP))
-        .build()
-        .await;
-    let warnings = || log.text().matches("`allkeys-lru`").count();
-    assert_eq!(warnings(), 1);
-    let running = Running::start(inbox.unwrap());
-    stream.publish(&["m-1"]).await;
-    until_billed(&sandbox, "m-1").await;
-    running.stop().await;
-    assert_eq!(warnings(), 1);
-}
-
-#[tokio::test]
-async fn a_full_server_refuses_new_entries_and_is_still_consumed() {
-    let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
-    let stream = TestStream::on(server.url("REDIS_URL")).await;
-    stream.publish(&["m-1"]).await;
-    stream.run("CONFIG SET maxmemory 1").await;
-    let publisher = Redis::new(&stream.url).publisher();
-    let refused = publisher.publish(&stream.key, &order("m-2")).await;
-    assert!(format!("{refused:?}").contains("maxmemory"), "{refused:?}");
-    let (running, _) = start(&sandbox, stream.source()).await;
-    until_empty(&stream).await;
-    running.stop().await;
-    sandbox.assert_stored_once("m-1").await;
-}
-
-#[tokio::test]
 async fn each_message_of_a_batch_has_its_answer() {
     let stream = TestStream::new().await;
     let batch = [order("m-1"), order("m-2")];
@@ -348,5 +309,48 @@ async fn a_publisher_replaces_a_connection_that_was_closed() {
     for id in ["m-1", "m-2"] {
         publisher.publish(&stream.key, &order(id)).await.unwrap();
         tap.cut();
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn build_warns_of_eviction_once_on_a_server_that_forbids_config() {
+        let (log, _guard) = EventLog::of_thread();
+        let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
+        let stream = TestStream::on(server.url("REDIS_URL")).await;
+        stream
+            .run("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru")
+            .await;
+        stream
+            .run("ACL SETUSER shop on >secret ~$key +@stream +eval +info")
+            .await;
+        let broker = Redis::new(format!("redis://shop:secret@{}", stream.server()));
+        let inbox = billing(&sandbox, broker.stream(&stream.key, GROUP))
+            .build()
+            .await;
+        let warnings = || log.text().matches("`allkeys-lru`").count();
+        assert_eq!(warnings(), 1);
+        let running = Running::start(inbox.unwrap());
+        stream.publish(&["m-1"]).await;
+        until_billed(&sandbox, "m-1").await;
+        running.stop().await;
+        assert_eq!(warnings(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_full_server_refuses_new_entries_and_is_still_consumed() {
+        let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
+        let stream = TestStream::on(server.url("REDIS_URL")).await;
+        stream.publish(&["m-1"]).await;
+        stream.run("CONFIG SET maxmemory 1").await;
+        let publisher = Redis::new(&stream.url).publisher();
+        let refused = publisher.publish(&stream.key, &order("m-2")).await;
+        assert!(format!("{refused:?}").contains("maxmemory"), "{refused:?}");
+        let (running, _) = start(&sandbox, stream.source()).await;
+        until_empty(&stream).await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-1").await;
     }
 }

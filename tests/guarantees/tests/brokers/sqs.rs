@@ -316,30 +316,6 @@ async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
     sandbox.assert_stored_once("m-0").await;
 }
 
-/// W31.
-#[tokio::test]
-async fn a_poll_without_an_answer_ends_and_its_messages_are_billed_once() {
-    let with = async |retries| {
-        let queue = queue_with(3, SOON).await;
-        let meddler = Meddler::start(async |call: Call| {
-            let answer = call.forward().await;
-            if (&*call.action, call.earlier) == (RECEIVE, 0) {
-                std::future::pending::<()>().await;
-            }
-            answer
-        })
-        .await;
-        let (source, record) =
-            Recorded::new(queue.source_with(meddler.config().retry_config(retries)));
-        bill_all(&queue, source)
-            .await
-            .assert_stored_exactly(ids(3))
-            .await;
-        assert!(record.redelivered() >= 3);
-    };
-    tokio::join!(with(RetryConfig::disabled()), with(RetryConfig::standard()));
-}
-
 #[tokio::test]
 async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
     let (queue, meddler) = (queue_with(0, NEVER).await, onlooker().await);
@@ -576,4 +552,32 @@ async fn many_are_published_in_batches_with_a_confirm_each() {
         matches!(lost, Err(PublishError::Unroutable { .. })),
         "{lost:?}"
     );
+}
+
+mod slow {
+    use super::*;
+
+    /// W31.
+    #[tokio::test]
+    async fn a_poll_without_an_answer_ends_and_its_messages_are_billed_once() {
+        let with = async |retries| {
+            let queue = queue_with(3, SOON).await;
+            let meddler = Meddler::start(async |call: Call| {
+                let answer = call.forward().await;
+                if (&*call.action, call.earlier) == (RECEIVE, 0) {
+                    std::future::pending::<()>().await;
+                }
+                answer
+            })
+            .await;
+            let (source, record) =
+                Recorded::new(queue.source_with(meddler.config().retry_config(retries)));
+            bill_all(&queue, source)
+                .await
+                .assert_stored_exactly(ids(3))
+                .await;
+            assert!(record.redelivered() >= 3);
+        };
+        tokio::join!(with(RetryConfig::disabled()), with(RetryConfig::standard()));
+    }
 }

@@ -125,39 +125,43 @@ async fn a_partition_waits_far_behind_a_slow_record_while_others_go_on() {
     assert_eq!(next().await.envelope.id.unwrap(), "beyond");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn markers_of_removed_messages_are_passed_over() {
-    let sandbox = Sqlite::fresh(3).await;
-    let marking = json!({
-        "allow_msg_ttl": true,
-        "subject_delete_marker_ttl": nanoseconds(Duration::from_secs(600)),
-        // Otherwise no message lives for less than a marker does.
-        "max_msgs_per_subject": 1,
-    });
-    let expiring = TestStream::on(&environment("NATS_CURRENT_URL"), marking, json!({})).await;
-    expiring
-        .publish(order("expired").header("Nats-TTL", "1s"))
-        .await;
-    eventually("the server has written its marker", || async {
-        expiring.last_sequence().await == 2
-    })
-    .await;
+mod slow {
+    use super::*;
 
-    let bucket = TestStream::new(json!({})).await;
-    for operation in ["DEL", "PURGE"].repeat(20) {
-        bucket
-            .publish_raw(&[("KV-Operation", operation)], b"")
+    #[tokio::test(flavor = "multi_thread")]
+    async fn markers_of_removed_messages_are_passed_over() {
+        let sandbox = Sqlite::fresh(3).await;
+        let marking = json!({
+            "allow_msg_ttl": true,
+            "subject_delete_marker_ttl": nanoseconds(Duration::from_secs(600)),
+            // Otherwise no message lives for less than a marker does.
+            "max_msgs_per_subject": 1,
+        });
+        let expiring = TestStream::on(&environment("NATS_CURRENT_URL"), marking, json!({})).await;
+        expiring
+            .publish(order("expired").header("Nats-TTL", "1s"))
             .await;
-    }
-    bucket
-        .publish(order("m-1").header("Nats-Marker-Reason", "MaxAge"))
+        eventually("the server has written its marker", || async {
+            expiring.last_sequence().await == 2
+        })
         .await;
 
-    for stream in [expiring, bucket] {
-        let (running, _) = start(&sandbox, stream.source()).await;
-        stream.until_all_acked().await;
-        running.stop().await;
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+        let bucket = TestStream::new(json!({})).await;
+        for operation in ["DEL", "PURGE"].repeat(20) {
+            bucket
+                .publish_raw(&[("KV-Operation", operation)], b"")
+                .await;
+        }
+        bucket
+            .publish(order("m-1").header("Nats-Marker-Reason", "MaxAge"))
+            .await;
+
+        for stream in [expiring, bucket] {
+            let (running, _) = start(&sandbox, stream.source()).await;
+            stream.until_all_acked().await;
+            running.stop().await;
+            assert_eq!(sandbox.dead_letters().await, [""; 0]);
+        }
+        sandbox.assert_stored_once("m-1").await;
     }
-    sandbox.assert_stored_once("m-1").await;
 }

@@ -311,35 +311,39 @@ async fn during_an_outage_senders_are_told_to_come_again() {
     site.ends_having_billed(&sandbox, &ids).await;
 }
 
-#[tokio::test]
-async fn slow_broken_and_oversized_requests_do_not_stop_good_ones() {
-    let (site, sandbox) = Site::new().await;
-    let head = "POST /eu HTTP/1.1\r\n";
-    let of_length = |bytes: usize| format!("{head}content-length: {bytes}\r\n\r\n");
-    let mebibyte = "x".repeat(1 << 20);
-    // Seventy of these are more than the endpoint buffers.
-    let almost_whole = of_length(1 << 20) + &mebibyte[1..];
-    let endless = format!("{head}transfer-encoding: chunked\r\n\r\nffffff\r\n{mebibyte}x");
+mod slow {
+    use super::*;
 
-    let ids = Vec::from_iter((0..70).map(|n| format!("eu/{n}")));
-    let mut stalled = Vec::new();
-    for id in &ids {
-        stalled.push([site.write(head).await, site.write(&almost_whole).await]);
-        drop(site.write(&of_length(10)).await);
-        let bad = async {
-            assert_eq!(
-                status_on(site.write("\0no HTTP\r\n\r\n").await).await,
-                "400"
-            );
-            assert_eq!(
-                status_on(site.write(&of_length(5 << 20)).await).await,
-                "413"
-            );
-            let status = status_on(site.write(&endless).await).await;
-            assert!(status == "413" || status == "503", "{status}");
-        };
-        let (good, ()) = tokio::join!(site.post(id, "stored", ORDER), bad);
-        assert_eq!(good, 200);
+    #[tokio::test]
+    async fn slow_broken_and_oversized_requests_do_not_stop_good_ones() {
+        let (site, sandbox) = Site::new().await;
+        let head = "POST /eu HTTP/1.1\r\n";
+        let of_length = |bytes: usize| format!("{head}content-length: {bytes}\r\n\r\n");
+        let mebibyte = "x".repeat(1 << 20);
+        // Seventy of these are more than the endpoint buffers.
+        let almost_whole = of_length(1 << 20) + &mebibyte[1..];
+        let endless = format!("{head}transfer-encoding: chunked\r\n\r\nffffff\r\n{mebibyte}x");
+
+        let ids = Vec::from_iter((0..70).map(|n| format!("eu/{n}")));
+        let mut stalled = Vec::new();
+        for id in &ids {
+            stalled.push([site.write(head).await, site.write(&almost_whole).await]);
+            drop(site.write(&of_length(10)).await);
+            let bad = async {
+                assert_eq!(
+                    status_on(site.write("\0no HTTP\r\n\r\n").await).await,
+                    "400"
+                );
+                assert_eq!(
+                    status_on(site.write(&of_length(5 << 20)).await).await,
+                    "413"
+                );
+                let status = status_on(site.write(&endless).await).await;
+                assert!(status == "413" || status == "503", "{status}");
+            };
+            let (good, ()) = tokio::join!(site.post(id, "stored", ORDER), bad);
+            assert_eq!(good, 200);
+        }
+        site.ends_having_billed(&sandbox, &ids).await;
     }
-    site.ends_having_billed(&sandbox, &ids).await;
 }

@@ -7,7 +7,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
-mod assertions;
-mod inboxes;
-mod public;
-mod sessions;
+mod slow {
+    mod assertions;
+    mod inboxes;
+    mod public;
+    mod sessions;
+}

@@ -1,16 +1,29 @@
 //! Every broker adapter of this project passes the suite of the testing kit, and the suite catches adapters that are wrong.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
+#[cfg(feature = "servers")]
 mod faults;
+#[cfg(feature = "servers")]
 mod kafka;
 mod memory;
+#[cfg(feature = "servers")]
 mod nats;
+#[cfg(feature = "servers")]
 mod rabbitmq;
+#[cfg(feature = "servers")]
 mod redis;
+#[cfg(feature = "servers")]
 mod shared;
+#[cfg(feature = "servers")]
 mod sqs;
+#[cfg(feature = "servers")]
 mod webhooks;
-mod wrong;
+
+#[cfg(feature = "servers")]
+mod slow {
+    mod wrong;
+}
 
 #[test]
 fn the_page_about_the_adapters_lists_every_case() {

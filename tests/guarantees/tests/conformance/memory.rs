@@ -128,12 +128,14 @@ mod itself {
     suite!(Memory<Itself>);
 }
 
-mod as_rabbitmq {
+#[cfg(feature = "servers")]
+mod slow_as_rabbitmq {
     use super::*;
     suite!(Memory<AsRabbitMq>);
 }
 
-mod as_jetstream {
+#[cfg(feature = "servers")]
+mod slow_as_jetstream {
     use super::*;
     suite!(Memory<AsJetStream>);
 }

@@ -143,7 +143,7 @@ mod quorum {
     suite!(Rabbit<true>);
 }
 
-mod classic {
+mod slow_classic {
     use super::*;
     suite!(Rabbit<false>);
 }

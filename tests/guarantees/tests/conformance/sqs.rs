@@ -119,12 +119,16 @@ macro_rules! on_fifo {
     )+};
 }
 
-on_fifo! {
-    fifo_what_was_not_settled_comes_again: Unsettled,
-    fifo_what_is_handed_back_comes_again: HandedBack,
-    fifo_a_lost_ack_bills_once: LostAck,
-    fifo_a_failed_message_is_tried_again: Retried,
-    fifo_poison_becomes_a_dead_letter: Poison,
-    fifo_a_shutdown_without_grace_loses_nothing: NoGrace,
-    fifo_odd_ids_are_kept_apart: OddIds,
+mod slow_fifo {
+    use super::*;
+
+    on_fifo! {
+        what_was_not_settled_comes_again: Unsettled,
+        what_is_handed_back_comes_again: HandedBack,
+        a_lost_ack_bills_once: LostAck,
+        a_failed_message_is_tried_again: Retried,
+        poison_becomes_a_dead_letter: Poison,
+        a_shutdown_without_grace_loses_nothing: NoGrace,
+        odd_ids_are_kept_apart: OddIds,
+    }
 }

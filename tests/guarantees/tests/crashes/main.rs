@@ -2,13 +2,16 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
-mod ack_after_flush;
 mod crash;
-mod crash_under_load;
-mod outages;
 mod processes;
-mod recovery;
 mod restore;
 mod shutdown;
 mod starts;
 mod unknown_commit;
+
+mod slow {
+    mod ack_after_flush;
+    mod crash_under_load;
+    mod outages;
+    mod recovery;
+}

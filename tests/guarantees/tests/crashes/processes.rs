@@ -54,6 +54,8 @@ async fn two_processes_with_eight_copies(orders: &Orders, queue: &TestQueue) -> 
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn of_eight_copies_in_two_processes_one_is_processed_and_all_are_acked() {
         let sandbox = Db::fresh(5).await;

@@ -16,6 +16,8 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection, Pool, Postgre
 struct Entered(Arc<AtomicU32>);
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(entered): State<Entered>) -> Result<(), HandlerError> {
         entered.0.fetch_add(1, Ordering::SeqCst);

@@ -37,6 +37,8 @@ impl Slowness {
 const PREFETCHED: usize = 20;
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", timeout = "5m")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(slowness): State<Slowness>) -> Result<(), HandlerError> {
         // Before the work: the others wait for the first one's row lock, and are cut off in a statement.
@@ -119,61 +121,65 @@ on_each_database! {
         assert_eq!(broker.queue_state("orders").ready, running_at_once + PREFETCHED + 1, "all of it comes again");
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_half_work() {
-        let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let rounds: u64 = 200;
-        for round in 0..rounds {
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_half_work() {
+            let sandbox = Db::fresh(10).await;
+            let broker = MemoryBroker::new();
+            let rounds: u64 = 200;
+            for round in 0..rounds {
+                let inbox = Inbox::builder(sandbox.pool.clone())
+                    .source("orders", broker.queue("orders"))
+                    .serve(charge::handler())
+                    .state(Slowness::of(Duration::ZERO))
+                    .concurrency(workers::<Db>(3))
+                    .build()
+                    .await
+                    .unwrap();
+                for number in 0..4 {
+                    broker.publish("orders", order(&format!("m-{round}-{number}")));
+                }
+                let running = tokio::spawn(inbox.run_until(pending()));
+                // From "before the first statement" to "when all is done", in uneven steps.
+                tokio::time::sleep(Duration::from_micros(round * 7919 % 12_000)).await;
+                running.abort();
+                let _ = running.await;
+                if round % 3 == 0 {
+                    // Not always: the next round's workers also meet the last one's.
+                    eventually("the workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
+                }
+            }
+            eventually("the last workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
+            // Dropped means stopped: nobody takes what comes now.
+            broker.publish("orders", order("late"));
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            assert_eq!(sandbox.ledger_rows("late").await, 0);
+            // An ack follows a commit, and what is not acked is with the broker.
+            let acked = broker.settled().iter().filter(|s| s.verdict == Verdict::Ack).count();
+            assert!(sandbox.ledger_total().await >= acked as i64);
+            assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
+            Db::assert_clean(&sandbox.pool).await;
+
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .state(Slowness::of(Duration::ZERO))
-                .concurrency(workers::<Db>(3))
                 .build()
                 .await
                 .unwrap();
-            for number in 0..4 {
-                broker.publish("orders", order(&format!("m-{round}-{number}")));
-            }
-            let running = tokio::spawn(inbox.run_until(pending()));
-            // From "before the first statement" to "when all is done", in uneven steps.
-            tokio::time::sleep(Duration::from_micros(round * 7919 % 12_000)).await;
-            running.abort();
-            let _ = running.await;
-            if round % 3 == 0 {
-                // Not always: the next round's workers also meet the last one's.
-                eventually("the workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
-            }
+            let running = Running::start(inbox);
+            all_acked(&broker).await;
+            running.stop().await;
+            let all = 4 * rounds as i64 + 1;
+            assert_eq!(sandbox.ledger_total().await, all);
+            assert_eq!(sandbox.claims_total().await, all);
+            assert_eq!(sandbox.balance("acc-1").await, 100 * all);
+            assert!(sandbox.dead_letters().await.is_empty());
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await, 0);
+            Db::assert_clean(&sandbox.pool).await;
         }
-        eventually("the last workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
-        // Dropped means stopped: nobody takes what comes now.
-        broker.publish("orders", order("late"));
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        assert_eq!(sandbox.ledger_rows("late").await, 0);
-        // An ack follows a commit, and what is not acked is with the broker.
-        let acked = broker.settled().iter().filter(|s| s.verdict == Verdict::Ack).count();
-        assert!(sandbox.ledger_total().await >= acked as i64);
-        assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
-        Db::assert_clean(&sandbox.pool).await;
-
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler())
-            .state(Slowness::of(Duration::ZERO))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        all_acked(&broker).await;
-        running.stop().await;
-        let all = 4 * rounds as i64 + 1;
-        assert_eq!(sandbox.ledger_total().await, all);
-        assert_eq!(sandbox.claims_total().await, all);
-        assert_eq!(sandbox.balance("acc-1").await, 100 * all);
-        assert!(sandbox.dead_letters().await.is_empty());
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await, 0);
-        Db::assert_clean(&sandbox.pool).await;
     }
 }
 

@@ -28,6 +28,8 @@ async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, sql: &str) -> i64 {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_do_not() {
         for kind in [QueueKind::Classic, QueueKind::Quorum] {

@@ -276,45 +276,49 @@ async fn a_claim_that_hangs_behind_a_commit_is_no_failure_of_the_committed_messa
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_waits_for_a_missing_standby_is_not_acked_before_it_ends() {
-    let server = OwnServer::start("postgres");
-    let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
-    let sandbox = Sandbox::on_server(&admin, &app, 4).await;
-    let admin = PgPool::connect(&admin).await.unwrap();
-    let set = async |sql: &str| {
-        Postgres::run(&admin, sql).await;
-        Postgres::run(&admin, "SELECT pg_reload_conf()").await;
-    };
-    let (broker, entered) = (MemoryBroker::new(), Entered::default());
-    let inbox = postgres::builder(sandbox.pool.clone(), &broker, &entered)
-        .build()
-        .await
-        .unwrap();
-    set("ALTER SYSTEM SET synchronous_standby_names = 'missing'").await;
-    eventually("the server waits for a standby", || async {
-        let texts = Postgres::texts(&admin, "SHOW synchronous_standby_names").await;
-        texts == ["missing"]
-    })
-    .await;
-    broker.publish("orders", order("m-1"));
-    let running = Running::start(inbox);
+mod slow {
+    use super::*;
 
-    eventually("COMMIT waits", || async {
-        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        Postgres::number(&admin, waiting).await >= 1
-    })
-    .await;
-    // The unknown outcome, and then twice a copy in work elsewhere: the server's session still holds the claim.
-    settled(&broker, 3).await;
-    assert_eq!(acks(&broker), 0, "{:?}", broker.settled());
-    assert_eq!(entered.times(), 1);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_commit_that_waits_for_a_missing_standby_is_not_acked_before_it_ends() {
+        let server = OwnServer::start("postgres");
+        let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
+        let sandbox = Sandbox::on_server(&admin, &app, 4).await;
+        let admin = PgPool::connect(&admin).await.unwrap();
+        let set = async |sql: &str| {
+            Postgres::run(&admin, sql).await;
+            Postgres::run(&admin, "SELECT pg_reload_conf()").await;
+        };
+        let (broker, entered) = (MemoryBroker::new(), Entered::default());
+        let inbox = postgres::builder(sandbox.pool.clone(), &broker, &entered)
+            .build()
+            .await
+            .unwrap();
+        set("ALTER SYSTEM SET synchronous_standby_names = 'missing'").await;
+        eventually("the server waits for a standby", || async {
+            let texts = Postgres::texts(&admin, "SHOW synchronous_standby_names").await;
+            texts == ["missing"]
+        })
+        .await;
+        broker.publish("orders", order("m-1"));
+        let running = Running::start(inbox);
 
-    set("ALTER SYSTEM RESET synchronous_standby_names").await;
-    all_acked(&broker).await;
-    assert_acked_once_at_the_end(&broker);
-    assert_eq!(entered.times(), 1);
-    sandbox.assert_stored_once("m-1").await;
-    assert_eq!(sandbox.attempts("m-1").await, 0);
-    running.stop().await;
+        eventually("COMMIT waits", || async {
+            let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+            Postgres::number(&admin, waiting).await >= 1
+        })
+        .await;
+        // The unknown outcome, and then twice a copy in work elsewhere: the server's session still holds the claim.
+        settled(&broker, 3).await;
+        assert_eq!(acks(&broker), 0, "{:?}", broker.settled());
+        assert_eq!(entered.times(), 1);
+
+        set("ALTER SYSTEM RESET synchronous_standby_names").await;
+        all_acked(&broker).await;
+        assert_acked_once_at_the_end(&broker);
+        assert_eq!(entered.times(), 1);
+        sandbox.assert_stored_once("m-1").await;
+        assert_eq!(sandbox.attempts("m-1").await, 0);
+        running.stop().await;
+    }
 }

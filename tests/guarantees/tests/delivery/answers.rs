@@ -106,6 +106,8 @@ async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "payments", max_attempts = 1, timeout = "2m")]
     pub(super) async fn pay(
         order: OrderPlaced,

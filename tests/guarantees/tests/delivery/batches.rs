@@ -201,6 +201,8 @@ fn many() -> impl Iterator<Item = Envelope> {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "ledger", batch(max = 32), timeout = "1s", max_attempts = 2)]
     pub(super) async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(calls): State<Calls>) -> Result<(), HandlerError> {
         for order in &orders {
@@ -499,12 +501,16 @@ async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_postgres() 
     sets_lose_and_double_nothing(post_as_a_set::handler()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_mysql() {
-    sets_lose_and_double_nothing(post_as_lists_on_mysql::handler()).await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_sqlite() {
-    sets_lose_and_double_nothing(post_as_lists_on_sqlite::handler()).await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_mysql() {
+        sets_lose_and_double_nothing(post_as_lists_on_mysql::handler()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_sqlite() {
+        sets_lose_and_double_nothing(post_as_lists_on_sqlite::handler()).await;
+    }
 }

@@ -47,6 +47,8 @@ fn retry() -> RetryPolicy {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
         seen.note("charge", &id);

@@ -436,7 +436,8 @@ on_each_database! {
 
 /// What decides is the code: a duplicate, a lock conflict and a serialization failure in German are what they are in
 /// English. SQLite speaks nothing else.
-mod language {
+#[cfg(feature = "servers")]
+mod slow {
     use super::*;
     use inbox_guarantees::Sandbox;
     use sqlx::mysql::MySqlPoolOptions;

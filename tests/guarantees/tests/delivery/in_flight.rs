@@ -21,6 +21,8 @@ fn retry() -> RetryPolicy {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// The first one to enter fails after 200 ms.
     #[inbox_handler(consumer = "billing")]
     async fn fail_first(

@@ -1,17 +1,32 @@
 //! A message has its effect once, however often it comes and whichever messages come with it.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
+#[cfg(feature = "servers")]
 mod answers;
-mod any_id;
+#[cfg(feature = "servers")]
 mod batches;
+#[cfg(feature = "servers")]
 mod collisions;
 mod duplicates;
+#[cfg(feature = "servers")]
 mod fan_out;
 mod identity;
+#[cfg(feature = "servers")]
 mod in_flight;
+#[cfg(feature = "servers")]
 mod neighbours;
+#[cfg(feature = "servers")]
 mod ordering;
+#[cfg(feature = "servers")]
 mod producers;
+#[cfg(feature = "servers")]
 mod shared_transactions;
+#[cfg(feature = "servers")]
 mod ticks;
+
+#[cfg(feature = "servers")]
+mod slow {
+    mod any_id;
+}

@@ -126,22 +126,9 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 }
 
-macro_rules! on_databases_with_many_workers {
-    ($($body:tt)*) => {
-        mod postgres {
-            use super::*;
-            type Db = sqlx::Postgres;
-            $($body)*
-        }
-        mod mysql {
-            use super::*;
-            type Db = sqlx::MySql;
-            $($body)*
-        }
-    };
-}
+inbox_guarantees::on_each_server! {
+    slow: mysql;
 
-on_databases_with_many_workers! {
     /// Holds the claims of these messages until it is rolled back.
     async fn in_work_elsewhere(sandbox: &Sandbox<Db>, ids: &str) -> sqlx::Transaction<'static, Db> {
         let mut elsewhere = sandbox.pool.begin().await.unwrap();

@@ -156,6 +156,8 @@ impl Deadlocks for Sqlite {}
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// Bills, slowly, and fails where it was told to.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(

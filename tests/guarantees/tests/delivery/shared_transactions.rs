@@ -157,6 +157,8 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -221,30 +223,6 @@ on_each_database! {
         ] {
             let crowd = crowd(Script::default().always("m-60", [step])).await;
             crowd.harmed_nobody(&["attempts_exhausted"]).await;
-            crowd.stage.stop().await;
-        }
-    }
-
-    /// The first failure is found out by running the others alone; those soon after it are taken back alone.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn failures_soon_after_another_run_no_neighbour_again() {
-        for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
-            let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
-            let script = failing.iter().fold(Script::default(), |script, id| script.always(id, [step.clone()]));
-            let crowd = crowd(script).await;
-            assert!(crowd.steps.most_in_one_transaction() > 1, "nothing was shared");
-            assert_eq!(crowd.sandbox.dead_letters().await, vec!["attempts_exhausted"; failing.len()]);
-            crowd.sandbox.assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id))).await;
-            let mut again = 0;
-            for id in (0..MANY).map(id) {
-                assert_eq!(crowd.stage.acks(&id), 1, "{id}");
-                if !failing.contains(&id) {
-                    again += crowd.stage.script.runs(&id) - 1;
-                }
-            }
-            let stored = i64::try_from(MANY - failing.len()).unwrap();
-            assert_eq!(crowd.sandbox.balance("acc-1").await, 100 * stored);
-            assert!(again < 16, "{again} runs of neighbours for {} failures", failing.len());
             crowd.stage.stop().await;
         }
     }
@@ -386,6 +364,34 @@ on_each_database! {
         // Once with its neighbours, uncounted; then alone.
         assert!(crowd.stage.script.runs("m-60") >= 2);
         crowd.stage.stop().await;
+    }
+
+    mod slow {
+        use super::*;
+
+        /// The first failure is found out by running the others alone; those soon after it are taken back alone.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn failures_soon_after_another_run_no_neighbour_again() {
+            for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
+                let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
+                let script = failing.iter().fold(Script::default(), |script, id| script.always(id, [step.clone()]));
+                let crowd = crowd(script).await;
+                assert!(crowd.steps.most_in_one_transaction() > 1, "nothing was shared");
+                assert_eq!(crowd.sandbox.dead_letters().await, vec!["attempts_exhausted"; failing.len()]);
+                crowd.sandbox.assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id))).await;
+                let mut again = 0;
+                for id in (0..MANY).map(id) {
+                    assert_eq!(crowd.stage.acks(&id), 1, "{id}");
+                    if !failing.contains(&id) {
+                        again += crowd.stage.script.runs(&id) - 1;
+                    }
+                }
+                let stored = i64::try_from(MANY - failing.len()).unwrap();
+                assert_eq!(crowd.sandbox.balance("acc-1").await, 100 * stored);
+                assert!(again < 16, "{again} runs of neighbours for {} failures", failing.len());
+                crowd.stage.stop().await;
+            }
+        }
     }
 }
 

@@ -14,6 +14,8 @@ fn second(time: SystemTime) -> i64 {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "inline", from = "clock", on = "settle")]
     async fn inline(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, OrderPlaced { account: "acc-1".into(), amount: second(tick.at) }, id, tx);

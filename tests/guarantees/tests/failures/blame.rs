@@ -29,7 +29,8 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
         ("INSERT INTO positive VALUES (-1)", Statement),
         ("SELEKT", Other),
     ];
-    let sandbox = Db::fresh(2).await;
+    // With a second connection, a statement could run before the previous transaction has rolled back.
+    let sandbox = Db::fresh(1).await;
     let positive = "CREATE TABLE positive (n INTEGER CHECK (n > 0))";
     Db::run(&sandbox.pool, &format!("{tables} {positive}")).await;
     for (sql, class) in everywhere.iter().chain(own) {
@@ -106,6 +107,8 @@ async fn errors_are_sorted_by_whose_fault_they_are_on_sqlite() {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_fault_that_lasts_for_one_message_is_shown_and_tried_ever_less_often() {
         let sandbox = Db::fresh(4).await;

@@ -47,6 +47,8 @@ fn build<Db: InboxDatabase>(
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 2)]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(entered): State<Entered>) -> Result<(), HandlerError> {
         entered.0.fetch_add(1, Ordering::SeqCst);

@@ -13,6 +13,8 @@ use inbox_runtime::handler::Handler;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -226,13 +228,6 @@ async fn a_statement_that_its_handler_gave_up_waiting_for_is_a_failure_that_coun
     abandoned(mysql::charge::handler(), "SELECT SLEEP(60)").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_its_handler_gave_up_waiting_for_is_a_failure_that_counts_on_sqlite() {
-    let never_ends = "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers) \
-                      SELECT count(*) FROM numbers";
-    abandoned(sqlite::charge::handler(), never_ends).await;
-}
-
 /// MariaDB has no constraint that waits for COMMIT.
 mod deferred_constraints {
     use super::*;
@@ -298,7 +293,7 @@ mod privileges {
     impl Users for MySql {
         async fn pool_of_user(sandbox: &Sandbox<Self>) -> (Pool<Self>, String) {
             let name = unique("u");
-            let user = format!("{name}@127.0.0.1");
+            let user = format!("{name}@'%'");
             let database = "SELECT DATABASE()";
             let database = Self::texts(&sandbox.pool, database).await.remove(0);
             let mut sql = format!(
@@ -854,5 +849,16 @@ mod on_sqlite {
         }
         one.stop().await;
         two.stop().await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_statement_that_its_handler_gave_up_waiting_for_is_a_failure_that_counts_on_sqlite() {
+        let never_ends = "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers) \
+                          SELECT count(*) FROM numbers";
+        abandoned(sqlite::charge::handler(), never_ends).await;
     }
 }

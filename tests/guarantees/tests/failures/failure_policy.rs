@@ -84,6 +84,8 @@ async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -402,104 +404,6 @@ on_each_database! {
         }
     }
 
-    /// Dead and claimed: at every instant at most one of them, and in the end everything once.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn dead_and_processed_exclude_each_other_in_chaos() {
-        const MANY: usize = 60;
-        let sandbox = Db::fresh(12).await;
-        let broker = MemoryBroker::new();
-        let calm = Arc::new(AtomicBool::new(false));
-        let mut inboxes = Vec::new();
-        for number in 0..2 {
-            let pool = sandbox.another_pool(6).await;
-            let inbox = Inbox::builder(pool)
-                .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
-                .serve(chaotic::handler())
-                .messages_per_transaction(if number == 0 { 1 } else { 8 })
-                .state(Arc::clone(&calm))
-                .concurrency(workers::<Db>(3))
-                .prefetch(16)
-                .claim_timeout(Duration::from_millis(300))
-                .lease(Duration::from_secs(1))
-                .longest_delay_in_memory(Duration::from_millis(1))
-                .poll_interval(Duration::from_millis(20))
-                .pause_after(1_000_000)
-                .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).longest_delay(Duration::from_millis(120)))
-                .build().await.unwrap();
-            inboxes.push(Running::start(inbox));
-        }
-        let operators: Vec<_> = (0..2).map(|number| {
-            let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
-            tokio::spawn(async move {
-                let letters = DeadLetters::open(pool, &Tables::default()).await.unwrap();
-                while !calm.load(Ordering::SeqCst) {
-                    let _ = letters.replay_all(&DeadLetterQuery::new(), &format!("ada-{number}"), |_| {}).await;
-                    tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
-                }
-            })
-        }).collect();
-        let sampler = {
-            let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
-            tokio::spawn(async move {
-                let mut found = (0, 0, 0);
-                while !calm.load(Ordering::SeqCst) {
-                    found.0 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_dead_letters d \
-                        ON d.message_id = c.message_id AND d.consumer_name = c.consumer_name WHERE d.replayed_at IS NULL").await;
-                    found.1 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_messages m \
-                        ON m.message_id = c.message_id AND m.consumer_name = c.consumer_name WHERE m.status = 'pending'").await;
-                    found.2 += Db::number(&pool, "SELECT count(*) FROM inbox_dead_letters d JOIN inbox_messages m \
-                        ON m.message_id = d.message_id AND m.consumer_name = d.consumer_name WHERE m.status = 'pending' AND d.replayed_at IS NULL").await;
-                }
-                found
-            })
-        };
-        for round in 0..3 {
-            for number in 0..MANY {
-                broker.publish_copies("orders", order(&format!("m-{number}")), 1 + u32::from(number % 3 == 0));
-            }
-            tokio::time::sleep(Duration::from_secs(4)).await;
-            if round == 1 { broker.disconnect("orders"); }
-        }
-        calm.store(true, Ordering::SeqCst);
-        let found = sampler.await.unwrap();
-        for operator in operators { operator.await.unwrap(); }
-        all_acked(&broker).await;
-        let letters = letters(&sandbox).await;
-        eventually("nothing waits or is dead", || async {
-            let _ = letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await;
-            parked(&sandbox).await == 0 && letters.count(&DeadLetterQuery::new()).await.unwrap() == 0
-        }).await;
-        for running in inboxes { running.stop().await; }
-        for number in 0..MANY {
-            sandbox.assert_stored_once(&format!("m-{number}")).await;
-        }
-        // The other two may be met for a moment, when a lease ran out while its message was in work: it comes once more,
-        // and is a duplicate, or dead already.
-        assert_eq!(found.0, 0, "processed and dead at once: {found:?}");
-    }
-
-    /// What is due is tried, however much of it there is: not a prefetch of them every poll interval.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
-        const MANY: usize = 160;
-        let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
-        let script = (0..MANY).fold(Script::default(), |script, number| {
-            script.once(&format!("m-{number}"), [Step::Fail("not today")])
-        });
-        // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.prefetch(4).poll_interval(Duration::from_secs(3))
-                .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).longest_delay(Duration::from_secs(1)))
-        }).await;
-        for number in 0..MANY {
-            broker.publish("orders", order(&format!("m-{number}")));
-        }
-        all_acked(&broker).await;
-        eventually("all that is due is processed", || async { sandbox.ledger_total().await == MANY as i64 }).await;
-        running.stop().await;
-    }
-
     #[inbox_handler(consumer = "shipping", on = "Shipped")]
     async fn ship(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())
@@ -682,6 +586,108 @@ on_each_database! {
             1,
             "processed {processed} times and an open dead letter {reasons:?}"
         );
+    }
+
+    mod slow {
+        use super::*;
+
+        /// Dead and claimed: at every instant at most one of them, and in the end everything once.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+        async fn dead_and_processed_exclude_each_other_in_chaos() {
+            const MANY: usize = 60;
+            let sandbox = Db::fresh(12).await;
+            let broker = MemoryBroker::new();
+            let calm = Arc::new(AtomicBool::new(false));
+            let mut inboxes = Vec::new();
+            for number in 0..2 {
+                let pool = sandbox.another_pool(6).await;
+                let inbox = Inbox::builder(pool)
+                    .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
+                    .serve(chaotic::handler())
+                    .messages_per_transaction(if number == 0 { 1 } else { 8 })
+                    .state(Arc::clone(&calm))
+                    .concurrency(workers::<Db>(3))
+                    .prefetch(16)
+                    .claim_timeout(Duration::from_millis(300))
+                    .lease(Duration::from_secs(1))
+                    .longest_delay_in_memory(Duration::from_millis(1))
+                    .poll_interval(Duration::from_millis(20))
+                    .pause_after(1_000_000)
+                    .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).longest_delay(Duration::from_millis(120)))
+                    .build().await.unwrap();
+                inboxes.push(Running::start(inbox));
+            }
+            let operators: Vec<_> = (0..2).map(|number| {
+                let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
+                tokio::spawn(async move {
+                    let letters = DeadLetters::open(pool, &Tables::default()).await.unwrap();
+                    while !calm.load(Ordering::SeqCst) {
+                        let _ = letters.replay_all(&DeadLetterQuery::new(), &format!("ada-{number}"), |_| {}).await;
+                        tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
+                    }
+                })
+            }).collect();
+            let sampler = {
+                let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
+                tokio::spawn(async move {
+                    let mut found = (0, 0, 0);
+                    while !calm.load(Ordering::SeqCst) {
+                        found.0 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_dead_letters d \
+                            ON d.message_id = c.message_id AND d.consumer_name = c.consumer_name WHERE d.replayed_at IS NULL").await;
+                        found.1 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_messages m \
+                            ON m.message_id = c.message_id AND m.consumer_name = c.consumer_name WHERE m.status = 'pending'").await;
+                        found.2 += Db::number(&pool, "SELECT count(*) FROM inbox_dead_letters d JOIN inbox_messages m \
+                            ON m.message_id = d.message_id AND m.consumer_name = d.consumer_name WHERE m.status = 'pending' AND d.replayed_at IS NULL").await;
+                    }
+                    found
+                })
+            };
+            for round in 0..3 {
+                for number in 0..MANY {
+                    broker.publish_copies("orders", order(&format!("m-{number}")), 1 + u32::from(number % 3 == 0));
+                }
+                tokio::time::sleep(Duration::from_secs(4)).await;
+                if round == 1 { broker.disconnect("orders"); }
+            }
+            calm.store(true, Ordering::SeqCst);
+            let found = sampler.await.unwrap();
+            for operator in operators { operator.await.unwrap(); }
+            all_acked(&broker).await;
+            let letters = letters(&sandbox).await;
+            eventually("nothing waits or is dead", || async {
+                let _ = letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await;
+                parked(&sandbox).await == 0 && letters.count(&DeadLetterQuery::new()).await.unwrap() == 0
+            }).await;
+            for running in inboxes { running.stop().await; }
+            for number in 0..MANY {
+                sandbox.assert_stored_once(&format!("m-{number}")).await;
+            }
+            // The other two may be met for a moment, when a lease ran out while its message was in work: it comes once more,
+            // and is a duplicate, or dead already.
+            assert_eq!(found.0, 0, "processed and dead at once: {found:?}");
+        }
+
+        /// What is due is tried, however much of it there is: not a prefetch of them every poll interval.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
+            const MANY: usize = 160;
+            let sandbox = Db::fresh(6).await;
+            let broker = MemoryBroker::new();
+            let script = (0..MANY).fold(Script::default(), |script, number| {
+                script.once(&format!("m-{number}"), [Step::Fail("not today")])
+            });
+            // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
+            let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
+                builder.prefetch(4).poll_interval(Duration::from_secs(3))
+                    .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).longest_delay(Duration::from_secs(1)))
+            }).await;
+            for number in 0..MANY {
+                broker.publish("orders", order(&format!("m-{number}")));
+            }
+            all_acked(&broker).await;
+            eventually("all that is due is processed", || async { sandbox.ledger_total().await == MANY as i64 }).await;
+            running.stop().await;
+        }
     }
 }
 

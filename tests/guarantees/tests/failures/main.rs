@@ -1,12 +1,22 @@
 //! What becomes of a message that fails: retries, parking and dead letters.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
+#[cfg(feature = "servers")]
 mod blame;
 mod dead_letters;
-mod deploys;
+#[cfg(feature = "servers")]
 mod errors;
+#[cfg(feature = "servers")]
 mod failure_policy;
+#[cfg(feature = "servers")]
 mod parking;
+#[cfg(feature = "servers")]
 mod partners;
-mod passed_over;
+
+#[cfg(feature = "servers")]
+mod slow {
+    mod deploys;
+    mod passed_over;
+}

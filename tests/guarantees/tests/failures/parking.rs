@@ -99,6 +99,8 @@ impl Refusing for sqlx::Sqlite {
 const LONG: Duration = Duration::from_secs(60 * 60);
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", timeout = "2s", max_attempts = 3)]
     async fn charge(
         order: OrderPlaced,

@@ -25,6 +25,8 @@ fn every(delay: Duration) -> RetryPolicy {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", order_by = "payload:/account", own_transaction = true)]
     pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);

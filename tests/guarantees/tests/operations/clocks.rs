@@ -20,6 +20,8 @@ trait Billing: TestDatabase {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
         if id.as_str().starts_with("late") && attempt.0 == 1 {

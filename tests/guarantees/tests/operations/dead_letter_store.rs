@@ -136,6 +136,8 @@ fn ids(page: &DeadLetterPage) -> Vec<i64> {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_list_goes_page_by_page_through_what_is_asked_for() {
         let sandbox = Db::fresh(5).await;

@@ -48,6 +48,8 @@ fn typed(id: &str, message_type: &str) -> Envelope {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", on = "Placed")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         if id.as_str() == "bad" {
@@ -138,18 +140,6 @@ on_each_database! {
         Db::bill(&mut *steps.begin().await, &order, id.as_str()).await
     }
 
-    #[tokio::test]
-    async fn handlers_that_are_right_pass() {
-        let calls = Calls::default();
-        let sandbox = Db::fresh(2).await;
-        check_all(&sandbox, inline::handler, &calls, async || sandbox.balance("acc-1").await).await;
-        let sandbox = Db::fresh(2).await;
-        check_all(&sandbox, stored::handler, &calls, async || sandbox.ledger_total().await).await;
-        let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
-        assert_eq!(BTreeSet::from_iter(&*calls).len(), usize::try_from(rows).unwrap());
-        assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its answer");
-    }
-
     #[inbox_handler(consumer = "billing")]
     async fn swallows(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
@@ -162,6 +152,22 @@ on_each_database! {
         let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
         let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || sandbox.ledger_total().await)).await;
         assert!(found.contains("returned Ok although this had failed: UPDATE accounts SET balance = 7"), "{found}");
+    }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn handlers_that_are_right_pass() {
+            let calls = Calls::default();
+            let sandbox = Db::fresh(2).await;
+            check_all(&sandbox, inline::handler, &calls, async || sandbox.balance("acc-1").await).await;
+            let sandbox = Db::fresh(2).await;
+            check_all(&sandbox, stored::handler, &calls, async || sandbox.ledger_total().await).await;
+            let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
+            assert_eq!(BTreeSet::from_iter(&*calls).len(), usize::try_from(rows).unwrap());
+            assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its answer");
+        }
     }
 }
 

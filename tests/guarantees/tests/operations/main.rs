@@ -1,13 +1,25 @@
 //! What an operator deals with: the checks at start-up, tables, retention, dead letters and stored messages.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
+#[cfg(feature = "servers")]
 mod asynchronous_commit;
+#[cfg(feature = "servers")]
 mod clocks;
+#[cfg(feature = "servers")]
 mod dead_letter_store;
+#[cfg(feature = "servers")]
 mod kit;
-mod made_by_hand;
 mod retention;
+#[cfg(feature = "servers")]
 mod startup;
+#[cfg(feature = "servers")]
 mod stored;
+#[cfg(feature = "servers")]
 mod tables;
+
+#[cfg(feature = "servers")]
+mod slow {
+    mod made_by_hand;
+}

@@ -364,47 +364,6 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_purge_removes_so_many_rows_in_a_transaction_while_messages_go_on() {
-        let sandbox = Db::fresh(6).await;
-        Db::run(&sandbox.pool, Db::WATCH).await;
-        claims(&sandbox.pool, "old", Db::MANY + 500, "2592000 - n * 0.001").await;
-        claims(&sandbox.pool, "young", 500, "n").await;
-        let broker = MemoryBroker::new();
-        let (source, record) = Recorded::new(broker.queue("orders"));
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", source)
-            .serve(charge::handler())
-            // A message whose claim waits longer is handed back.
-            .claim_timeout(Db::CLAIM_TIMEOUT)
-            // One run, soon after the start.
-            .purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10)))
-            .build()
-            .await
-            .unwrap();
-        let mut published = 0;
-        let running = Running::start(inbox);
-        eventually("everything expired is purged", || {
-            published += 1;
-            broker.publish("orders", order(&format!("new-{published}")));
-            let sandbox = &sandbox;
-            async move { Db::number(&sandbox.pool, "SELECT sum(removed) FROM purge_log").await >= Db::MANY as i64 + 500 }
-        })
-        .await;
-        all_acked(&broker).await;
-        let mut expected = vec!["1000"; Db::MANY / 1000];
-        // The first short one is the last.
-        expected.push("500");
-        assert_eq!(removals(&sandbox.pool).await, expected);
-        running.stop().await;
-        assert_eq!(removals(&sandbox.pool).await, expected);
-        assert_eq!(sandbox.claims_total().await, 500 + published);
-        assert_eq!(sandbox.ledger_total().await, published);
-        assert_eq!(record.acks().len() as i64, published);
-        assert_eq!(record.hand_backs(), 0, "a claim waited for the purge");
-        Db::assert_clean(&sandbox.pool).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn claims_that_something_open_needs_are_kept_and_do_not_stop_the_purge() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
@@ -513,81 +472,6 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 11);
     }
 
-    #[tokio::test]
-    async fn a_purge_that_fails_backs_off_and_other_work_goes_on() {
-        let (log, _guard) = EventLog::of_thread();
-        let sandbox = Db::fresh(6).await;
-        let text = unique("no_deletes");
-        Db::run(&sandbox.pool, &Db::refuse(&text)).await;
-        claims(&sandbox.pool, "old", 10, "3000000").await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler())
-            .purge(EAGER())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        let mut published = 0;
-        let failed = |tries: u32| {
-            let told = log.text();
-            let mut of_this = told.lines().filter(|line| line.contains(&text));
-            of_this.any(|line| {
-                let number = line.split_once("tries=").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());
-                line.contains("the purge failed") && number.is_some_and(|number| number >= tries)
-            })
-        };
-        // From one try to the next a second or two pass, then two to four. The third may find the database busy, and a later
-        // one fails.
-        eventually("three tries of the purge", || {
-            published += 1;
-            broker.publish("orders", order(&format!("m-{published}")));
-            std::future::ready(failed(3))
-        })
-        .await;
-        all_acked(&broker).await;
-        assert_eq!(sandbox.ledger_total().await, published);
-        assert_eq!(sandbox.claims_total().await, published + 10);
-        Db::run(&sandbox.pool, Db::ALLOW).await;
-        eventually("the purge goes on", || async { sandbox.claims_total().await == published }).await;
-        running.stop().await;
-        Db::assert_clean(&sandbox.pool).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn where_the_pool_never_has_a_connection_to_spare_a_purge_takes_its_turn() {
-        let sandbox = Db::fresh(4).await;
-        let pool = sandbox.another_pool(4).await;
-        claims(&sandbox.pool, "old", 100, "3000000").await;
-        let busy: Vec<_> = (0..12)
-            .map(|_| {
-                let pool = pool.clone();
-                tokio::spawn(async move {
-                    loop {
-                        let _held = pool.acquire().await;
-                        tokio::time::sleep(Duration::from_millis(20)).await;
-                    }
-                })
-            })
-            .collect();
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(pool)
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler())
-            .concurrency(1)
-            .purge(EAGER().rows(10))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        eventually("all is purged", || async { sandbox.claims_total().await == 0 }).await;
-        running.stop().await;
-        for task in busy {
-            task.abort();
-        }
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_shutdown_does_not_wait_for_the_next_batch() {
         let sandbox = Db::fresh(6).await;
@@ -606,31 +490,6 @@ on_each_database! {
         running.stop().await;
         assert_eq!(sandbox.claims_total().await, 9);
         Db::assert_clean(&sandbox.pool).await;
-    }
-
-    /// A batch that is in work when the grace is over is taken back, and its connection is closed.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_batch_that_is_cut_off_is_taken_back() {
-        let sandbox = Db::fresh(6).await;
-        let pool = &sandbox.pool;
-        Db::run(pool, Db::DAWDLE).await;
-        claims(pool, "old", 10, "3000000").await;
-        let broker = MemoryBroker::new();
-        let of_inbox = sandbox.another_pool(6).await;
-        let inbox = Inbox::builder(of_inbox.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler())
-            .grace(Duration::ZERO)
-            .purge(EAGER())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        eventually("a batch is in work", || Db::is_purging(pool)).await;
-        running.stop().await;
-        eventually("nobody is at it", || async { !Db::is_purging(pool).await }).await;
-        Db::assert_clean(&of_inbox).await;
-        assert_eq!(sandbox.claims_total().await, 10);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -658,9 +517,155 @@ on_each_database! {
         let removed = removed.iter().map(|removed| removed.parse::<u32>().unwrap());
         assert_eq!(removed.sum::<u32>(), 2000);
     }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_purge_removes_so_many_rows_in_a_transaction_while_messages_go_on() {
+            let sandbox = Db::fresh(6).await;
+            Db::run(&sandbox.pool, Db::WATCH).await;
+            claims(&sandbox.pool, "old", Db::MANY + 500, "2592000 - n * 0.001").await;
+            claims(&sandbox.pool, "young", 500, "n").await;
+            let broker = MemoryBroker::new();
+            let (source, record) = Recorded::new(broker.queue("orders"));
+            let inbox = Inbox::builder(sandbox.pool.clone())
+                .source("orders", source)
+                .serve(charge::handler())
+                // A message whose claim waits longer is handed back.
+                .claim_timeout(Db::CLAIM_TIMEOUT)
+                // One run, soon after the start.
+                .purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10)))
+                .build()
+                .await
+                .unwrap();
+            let mut published = 0;
+            let running = Running::start(inbox);
+            eventually("everything expired is purged", || {
+                published += 1;
+                broker.publish("orders", order(&format!("new-{published}")));
+                let sandbox = &sandbox;
+                async move { Db::number(&sandbox.pool, "SELECT sum(removed) FROM purge_log").await >= Db::MANY as i64 + 500 }
+            })
+            .await;
+            all_acked(&broker).await;
+            let mut expected = vec!["1000"; Db::MANY / 1000];
+            // The first short one is the last.
+            expected.push("500");
+            assert_eq!(removals(&sandbox.pool).await, expected);
+            running.stop().await;
+            assert_eq!(removals(&sandbox.pool).await, expected);
+            assert_eq!(sandbox.claims_total().await, 500 + published);
+            assert_eq!(sandbox.ledger_total().await, published);
+            assert_eq!(record.acks().len() as i64, published);
+            assert_eq!(record.hand_backs(), 0, "a claim waited for the purge");
+            Db::assert_clean(&sandbox.pool).await;
+        }
+
+        #[tokio::test]
+        async fn a_purge_that_fails_backs_off_and_other_work_goes_on() {
+            let (log, _guard) = EventLog::of_thread();
+            let sandbox = Db::fresh(6).await;
+            let text = unique("no_deletes");
+            Db::run(&sandbox.pool, &Db::refuse(&text)).await;
+            claims(&sandbox.pool, "old", 10, "3000000").await;
+            let broker = MemoryBroker::new();
+            let inbox = Inbox::builder(sandbox.pool.clone())
+                .source("orders", broker.queue("orders"))
+                .serve(charge::handler())
+                .purge(EAGER())
+                .build()
+                .await
+                .unwrap();
+            let running = Running::start(inbox);
+            let mut published = 0;
+            let failed = |tries: u32| {
+                let told = log.text();
+                let mut of_this = told.lines().filter(|line| line.contains(&text));
+                of_this.any(|line| {
+                    let number = line.split_once("tries=").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());
+                    line.contains("the purge failed") && number.is_some_and(|number| number >= tries)
+                })
+            };
+            // From one try to the next a second or two pass, then two to four. The third may find the database busy, and a later
+            // one fails.
+            eventually("three tries of the purge", || {
+                published += 1;
+                broker.publish("orders", order(&format!("m-{published}")));
+                std::future::ready(failed(3))
+            })
+            .await;
+            all_acked(&broker).await;
+            assert_eq!(sandbox.ledger_total().await, published);
+            assert_eq!(sandbox.claims_total().await, published + 10);
+            Db::run(&sandbox.pool, Db::ALLOW).await;
+            eventually("the purge goes on", || async { sandbox.claims_total().await == published }).await;
+            running.stop().await;
+            Db::assert_clean(&sandbox.pool).await;
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn where_the_pool_never_has_a_connection_to_spare_a_purge_takes_its_turn() {
+            let sandbox = Db::fresh(4).await;
+            let pool = sandbox.another_pool(4).await;
+            claims(&sandbox.pool, "old", 100, "3000000").await;
+            let busy: Vec<_> = (0..12)
+                .map(|_| {
+                    let pool = pool.clone();
+                    tokio::spawn(async move {
+                        loop {
+                            let _held = pool.acquire().await;
+                            tokio::time::sleep(Duration::from_millis(20)).await;
+                        }
+                    })
+                })
+                .collect();
+            let broker = MemoryBroker::new();
+            let inbox = Inbox::builder(pool)
+                .source("orders", broker.queue("orders"))
+                .serve(charge::handler())
+                .concurrency(1)
+                .purge(EAGER().rows(10))
+                .build()
+                .await
+                .unwrap();
+            let running = Running::start(inbox);
+            eventually("all is purged", || async { sandbox.claims_total().await == 0 }).await;
+            running.stop().await;
+            for task in busy {
+                task.abort();
+            }
+        }
+
+        /// A batch that is in work when the grace is over is taken back, and its connection is closed.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_batch_that_is_cut_off_is_taken_back() {
+            let sandbox = Db::fresh(6).await;
+            let pool = &sandbox.pool;
+            Db::run(pool, Db::DAWDLE).await;
+            claims(pool, "old", 10, "3000000").await;
+            let broker = MemoryBroker::new();
+            let of_inbox = sandbox.another_pool(6).await;
+            let inbox = Inbox::builder(of_inbox.clone())
+                .source("orders", broker.queue("orders"))
+                .serve(charge::handler())
+                .grace(Duration::ZERO)
+                .purge(EAGER())
+                .build()
+                .await
+                .unwrap();
+            let running = Running::start(inbox);
+            eventually("a batch is in work", || Db::is_purging(pool)).await;
+            running.stop().await;
+            eventually("nobody is at it", || async { !Db::is_purging(pool).await }).await;
+            Db::assert_clean(&of_inbox).await;
+            assert_eq!(sandbox.claims_total().await, 10);
+        }
+    }
 }
 
 /// K27: whoever is at it holds a lock of its transaction, and nobody else deletes meanwhile.
+#[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_at_a_time_purges() {
     let sandbox = Postgres::fresh(6).await;
@@ -709,135 +714,8 @@ async fn one_session_at_a_time_purges() {
     }
 }
 
-/// C36: the index on the time, whatever the planner knows, also in a plan for any parameters.
-#[tokio::test]
-async fn expired_rows_are_found_by_the_index_on_their_time() {
-    let (log, _guard) = EventLog::of_thread();
-    let mut sandbox = Postgres::fresh(6).await;
-    // Nearly everything is expired: a sequential scan would find its first rows at once.
-    claims(&sandbox.pool, "old", 30_000, "3000000 - n").await;
-    claims(&sandbox.pool, "young", 100, "n").await;
-    dead_letter(&sandbox.pool, "billing", "old-1").await;
-    stored(&sandbox.pool, "billing", "old-2", "pending").await;
-    attempt(&sandbox.pool, "old-3", 20 * DAY).await;
-    Postgres::run(&sandbox.pool, "ANALYZE").await;
-    // The server tells the plan of each statement as a warning.
-    for (setting, value) in [
-        ("session_preload_libraries", "auto_explain"),
-        ("auto_explain.log_min_duration", "0"),
-        ("auto_explain.log_level", "warning"),
-    ] {
-        sandbox.set(setting, value).await;
-    }
-    let broker = MemoryBroker::new();
-    for mode in ["force_custom_plan", "force_generic_plan"] {
-        sandbox.set("plan_cache_mode", mode).await;
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(postgres::charge::handler())
-            .purge(EAGER())
-            .report_interval(None)
-            .build()
-            .await
-            .unwrap();
-        let before = log.text().len();
-        let running = Running::start(inbox);
-        let plans = |of: &str| {
-            let told = log.text()[before..].to_owned();
-            let of = format!("DELETE FROM \"public\".\"{of}\"");
-            let texts = told.split("Query Text: ").skip(1);
-            let texts =
-                texts.filter(|text| text.starts_with("WITH examined") && text.contains(&of));
-            texts.map(str::to_owned).collect::<Vec<_>>()
-        };
-        eventually("a run of the purge", || {
-            std::future::ready(!plans("inbox_attempts").is_empty())
-        })
-        .await;
-        running.stop().await;
-        for (table, index) in [
-            ("inbox_processed_messages", "received_at"),
-            ("inbox_attempts", "last_failed_at"),
-        ] {
-            let plans = plans(table);
-            assert!(!plans.is_empty(), "{mode}: no plan for {table}");
-            for plan in plans {
-                for step in [
-                    format!("Index Scan using {table}_{index} on {table} old"),
-                    format!("Tid Scan on {table}"),
-                    format!("Index Cond: (({index} >= "),
-                ] {
-                    assert!(plan.contains(&step), "{mode}: no {step:?} in {plan}");
-                }
-                for step in ["Seq Scan", "Sort", "Bitmap"] {
-                    assert!(!plan.contains(step), "{mode}: {step} in {plan}");
-                }
-                let is_generic =
-                    plan.contains("LIMIT") && plan.contains(&format!("(({index} >= ($1"));
-                assert_eq!(is_generic, mode == "force_generic_plan", "{mode}: {plan}");
-            }
-        }
-        if mode == "force_custom_plan" {
-            claims(&sandbox.pool, "older", 30_000, "3000000 - n").await;
-        }
-    }
-    let left = ids(&sandbox.pool, "inbox_processed_messages").await;
-    assert_eq!(left.len(), 102);
-}
-
-/// The same on MariaDB, which tells no plan of another session, but counts what was read by which index. For SQLite the plan is
-/// looked at beside its statements, in the core.
-#[tokio::test(flavor = "multi_thread")]
-async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
-    let sandbox = MySql::fresh(6).await;
-    let pool = &sandbox.pool;
-    claims(pool, "old", 30_000, "3000000 - n").await;
-    // With few other rows a look at all of them is the better way.
-    claims(pool, "young", 30_000, "n").await;
-    MySql::run(
-        pool,
-        "ANALYZE TABLE inbox_processed_messages; /*M! SET GLOBAL userstat = 1 */ /*!80000 DO 0 */",
-    )
-    .await;
-    let broker = MemoryBroker::new();
-    let inbox = Inbox::builder(sandbox.another_pool(6).await)
-        .source("orders", broker.queue("orders"))
-        .serve(mysql::charge::handler())
-        .purge(EAGER().rows(1000))
-        .report_interval(None)
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
-    // Not by a look at all of them, which would be counted too.
-    eventually("everything expired is purged", || async {
-        sandbox.claims("old-30000").await == 0
-    })
-    .await;
-    running.stop().await;
-    let is_mariadb = sandbox.is_mariadb().await;
-    let read = |what: &str| {
-        if is_mariadb {
-            format!(
-                "SELECT ROWS_READ FROM information_schema.{what} \
-                 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'inbox_processed_messages'"
-            )
-        } else {
-            "SELECT SUM(COUNT_FETCH) FROM performance_schema.table_io_waits_summary_by_index_usage \
-             WHERE OBJECT_SCHEMA = DATABASE() AND OBJECT_NAME = 'inbox_processed_messages'"
-                .to_owned()
-        }
-    };
-    let by_time =
-        read("INDEX_STATISTICS") + " AND INDEX_NAME = 'inbox_processed_messages_received_at'";
-    let by_time = MySql::number(pool, &by_time).await;
-    assert!(by_time >= 30_000, "{by_time} rows were found by their time");
-    // Each is looked at, and then removed by its key. Whole batches of the table would be thirty times as many.
-    let all = MySql::number(pool, &read("TABLE_STATISTICS")).await;
-    assert!(all < 100_000, "{all} rows were read to remove 30000");
-}
-
 /// K27, as above. On SQLite whoever writes is alone anyway.
+#[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_at_a_time_purges_on_mysql() {
     let sandbox = MySql::fresh(6).await;
@@ -866,5 +744,139 @@ async fn one_session_at_a_time_purges_on_mysql() {
     assert_eq!(at_once, 1, "sessions that purge at one time");
     for running in running {
         running.stop().await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// C36: the index on the time, whatever the planner knows, also in a plan for any parameters.
+    #[cfg(feature = "servers")]
+    #[tokio::test]
+    async fn expired_rows_are_found_by_the_index_on_their_time() {
+        let (log, _guard) = EventLog::of_thread();
+        let mut sandbox = Postgres::fresh(6).await;
+        // Nearly everything is expired: a sequential scan would find its first rows at once.
+        claims(&sandbox.pool, "old", 30_000, "3000000 - n").await;
+        claims(&sandbox.pool, "young", 100, "n").await;
+        dead_letter(&sandbox.pool, "billing", "old-1").await;
+        stored(&sandbox.pool, "billing", "old-2", "pending").await;
+        attempt(&sandbox.pool, "old-3", 20 * DAY).await;
+        Postgres::run(&sandbox.pool, "ANALYZE").await;
+        // The server tells the plan of each statement as a warning.
+        for (setting, value) in [
+            ("session_preload_libraries", "auto_explain"),
+            ("auto_explain.log_min_duration", "0"),
+            ("auto_explain.log_level", "warning"),
+        ] {
+            sandbox.set(setting, value).await;
+        }
+        let broker = MemoryBroker::new();
+        for mode in ["force_custom_plan", "force_generic_plan"] {
+            sandbox.set("plan_cache_mode", mode).await;
+            let inbox = Inbox::builder(sandbox.pool.clone())
+                .source("orders", broker.queue("orders"))
+                .serve(postgres::charge::handler())
+                .purge(EAGER())
+                .report_interval(None)
+                .build()
+                .await
+                .unwrap();
+            let before = log.text().len();
+            let running = Running::start(inbox);
+            let plans = |of: &str| {
+                let told = log.text()[before..].to_owned();
+                let of = format!("DELETE FROM \"public\".\"{of}\"");
+                let texts = told.split("Query Text: ").skip(1);
+                let texts =
+                    texts.filter(|text| text.starts_with("WITH examined") && text.contains(&of));
+                texts.map(str::to_owned).collect::<Vec<_>>()
+            };
+            eventually("a run of the purge", || {
+                std::future::ready(!plans("inbox_attempts").is_empty())
+            })
+            .await;
+            running.stop().await;
+            for (table, index) in [
+                ("inbox_processed_messages", "received_at"),
+                ("inbox_attempts", "last_failed_at"),
+            ] {
+                let plans = plans(table);
+                assert!(!plans.is_empty(), "{mode}: no plan for {table}");
+                for plan in plans {
+                    for step in [
+                        format!("Index Scan using {table}_{index} on {table} old"),
+                        format!("Tid Scan on {table}"),
+                        format!("Index Cond: (({index} >= "),
+                    ] {
+                        assert!(plan.contains(&step), "{mode}: no {step:?} in {plan}");
+                    }
+                    for step in ["Seq Scan", "Sort", "Bitmap"] {
+                        assert!(!plan.contains(step), "{mode}: {step} in {plan}");
+                    }
+                    let is_generic =
+                        plan.contains("LIMIT") && plan.contains(&format!("(({index} >= ($1"));
+                    assert_eq!(is_generic, mode == "force_generic_plan", "{mode}: {plan}");
+                }
+            }
+            if mode == "force_custom_plan" {
+                claims(&sandbox.pool, "older", 30_000, "3000000 - n").await;
+            }
+        }
+        let left = ids(&sandbox.pool, "inbox_processed_messages").await;
+        assert_eq!(left.len(), 102);
+    }
+
+    /// The same on MariaDB, which tells no plan of another session, but counts what was read by which index. For SQLite the plan is
+    /// looked at beside its statements, in the core.
+    #[cfg(feature = "servers")]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
+        let sandbox = MySql::fresh(6).await;
+        let pool = &sandbox.pool;
+        claims(pool, "old", 30_000, "3000000 - n").await;
+        // With few other rows a look at all of them is the better way.
+        claims(pool, "young", 30_000, "n").await;
+        MySql::run(
+            pool,
+            "ANALYZE TABLE inbox_processed_messages; /*M! SET GLOBAL userstat = 1 */ /*!80000 DO 0 */",
+        )
+        .await;
+        let broker = MemoryBroker::new();
+        let inbox = Inbox::builder(sandbox.another_pool(6).await)
+            .source("orders", broker.queue("orders"))
+            .serve(mysql::charge::handler())
+            .purge(EAGER().rows(1000))
+            .report_interval(None)
+            .build()
+            .await
+            .unwrap();
+        let running = Running::start(inbox);
+        // Not by a look at all of them, which would be counted too.
+        eventually("everything expired is purged", || async {
+            sandbox.claims("old-30000").await == 0
+        })
+        .await;
+        running.stop().await;
+        let is_mariadb = sandbox.is_mariadb().await;
+        let read = |what: &str| {
+            if is_mariadb {
+                format!(
+                    "SELECT ROWS_READ FROM information_schema.{what} \
+                     WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'inbox_processed_messages'"
+                )
+            } else {
+                "SELECT SUM(COUNT_FETCH) FROM performance_schema.table_io_waits_summary_by_index_usage \
+                 WHERE OBJECT_SCHEMA = DATABASE() AND OBJECT_NAME = 'inbox_processed_messages'"
+                    .to_owned()
+            }
+        };
+        let by_time =
+            read("INDEX_STATISTICS") + " AND INDEX_NAME = 'inbox_processed_messages_received_at'";
+        let by_time = MySql::number(pool, &by_time).await;
+        assert!(by_time >= 30_000, "{by_time} rows were found by their time");
+        // Each is looked at, and then removed by its key. Whole batches of the table would be thirty times as many.
+        let all = MySql::number(pool, &read("TABLE_STATISTICS")).await;
+        assert!(all < 100_000, "{all} rows were read to remove 30000");
     }
 }

@@ -87,6 +87,8 @@ async fn the_stopped<Db: TestDatabase>(stored: &StoredMessages<Db>) -> StoppedAg
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 1)]
     pub(super) async fn charge(
         order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt, State(script): State<Script>,

@@ -186,6 +186,7 @@ async fn publish_if_odd(
     Ok(())
 }
 
+#[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_has_published_waits_for_the_disk_also_with_acks_after_a_flush() {
     let scene = Scene::<Postgres>::new().await;

@@ -19,6 +19,8 @@ fn names(keys: usize, each: usize) -> Vec<String> {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// C40.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_that_ends_between_confirm_and_record_leaves_the_message_to_the_next_with_its_id() {
@@ -192,6 +194,8 @@ mod overlapping {
     use super::*;
 
     on_each_server! {
+        slow: mysql;
+
         #[tokio::test(flavor = "multi_thread")]
         async fn a_second_relay_does_not_send_what_the_first_has_in_hand_and_writers_do_not_wait() {
             let scene = Scene::<Db>::new().await;

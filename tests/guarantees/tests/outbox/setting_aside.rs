@@ -11,6 +11,8 @@ use crate::post::Fault;
 use crate::scene::{HOUR, Scene, several_polls, start, watch};
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_waits_for_its_dead_letter_until_that_is_retried_or_discarded() {
         let scene = Scene::<Db>::new().await;

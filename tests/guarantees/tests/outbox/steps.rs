@@ -85,6 +85,8 @@ async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: Hand
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// Books the number of the call as the amount.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(mut order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(card): State<Card>) -> Result<(), HandlerError> {

@@ -18,6 +18,8 @@ async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Ta
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(_: OrderPlaced, tx: &mut Tx<Db>) -> sqlx::Result<()> {
         tx.publish("events", "charged").await.map(drop)

@@ -7,6 +7,8 @@ use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// C29, W36
     #[tokio::test(flavor = "multi_thread")]
     async fn a_later_try_holds_neither_a_delivery_nor_a_lease() {
@@ -104,6 +106,8 @@ mod locked {
     use super::*;
 
     on_each_server! {
+        slow: mysql;
+
         /// C42
         #[tokio::test(flavor = "multi_thread")]
         async fn a_row_that_another_session_holds_stops_no_other_aggregate() {

@@ -11,6 +11,8 @@ use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
 const IN_BATCHES: HandlerSpec = STORED.batch(BatchLimits::new(10).linger(SECOND));
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_batch_is_filled_and_only_its_culprit_is_blamed() {
         let scene = Scene::<Db>::new().await;

@@ -21,6 +21,8 @@ fn orders<Db: TestDatabase>(scene: &Scene<Db>, queue: &TestQueue) -> Orders {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn another_process_goes_on_where_one_was_killed() {
         let scene = Scene::<Db>::new().await;

@@ -1,19 +1,32 @@
 //! A message that is stored first and processed from the database has its effect once, and in its turn.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod clerk;
 mod scene;
 
+#[cfg(feature = "servers")]
 mod failing;
+#[cfg(feature = "servers")]
 mod groups;
+#[cfg(feature = "servers")]
 mod kills;
 mod leases;
+#[cfg(feature = "servers")]
 mod modes;
+#[cfg(feature = "servers")]
 mod neighbours;
 mod order;
-mod outages;
+#[cfg(feature = "servers")]
 mod reaper;
 mod receipt;
+#[cfg(feature = "servers")]
 mod setup;
+#[cfg(feature = "servers")]
 mod waking;
+
+#[cfg(feature = "servers")]
+mod slow {
+    mod outages;
+}

@@ -13,6 +13,8 @@ use crate::scene::{
 };
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     /// Runs a version with these messages, until so many reports of this kind are filed.
     async fn deploy(scene: &Scene<Db>, version: InboxBuilder<Db>, ids: &[&str], (count, kind): (i64, &str)) {
         let running = start(version.report_interval(SECOND / 10)).await;
@@ -159,10 +161,12 @@ on_each_database! {
     }
 }
 
-mod slow {
+mod with_an_inline_consumer {
     use super::*;
 
     on_each_server! {
+        slow: mysql;
+
         #[tokio::test(flavor = "multi_thread")]
         async fn stored_consumers_delay_neither_an_inline_one_nor_the_broker() {
             let scene = Scene::<Db>::new().await;

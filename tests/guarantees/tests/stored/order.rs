@@ -11,6 +11,8 @@ use crate::scene::{
 };
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn what_is_replayed_runs_before_a_newer_head_that_is_pending_or_stopped() {
         let scene = Scene::<Db>::new().await;
@@ -30,24 +32,6 @@ on_each_database! {
         let running = start(scene.worker(ORDERED)).await;
         scene.expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"]).await;
         running.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn order_holds_through_random_failures_in_three_processes() {
-        let scene = Scene::<Db>::new().await;
-        let ids = ids(8, 20);
-        scene.clerk.fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
-        let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
-        let sharing = start(scene.worker(ORDERED).share_at_once()).await;
-        for some in ids.chunks(40) {
-            let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
-            for few in some.chunks(3) {
-                scene.deliver(few).await;
-            }
-            passing.stop().await;
-        }
-        scene.expect_in_order(&ids).await;
-        tokio::join!(alone.stop(), sharing.stop());
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -122,6 +106,28 @@ on_each_database! {
         assert_eq!(scene.booked("audit").await.len(), 5);
         running.stop().await;
     }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn order_holds_through_random_failures_in_three_processes() {
+            let scene = Scene::<Db>::new().await;
+            let ids = ids(8, 20);
+            scene.clerk.fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
+            let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
+            let sharing = start(scene.worker(ORDERED).share_at_once()).await;
+            for some in ids.chunks(40) {
+                let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
+                for few in some.chunks(3) {
+                    scene.deliver(few).await;
+                }
+                passing.stop().await;
+            }
+            scene.expect_in_order(&ids).await;
+            tokio::join!(alone.stop(), sharing.stop());
+        }
+    }
 }
 
 /// On SQLite there is one writer at a time.
@@ -129,6 +135,8 @@ mod races {
     use super::*;
 
     on_each_server! {
+        slow: mysql;
+
         /// C39
         #[tokio::test(flavor = "multi_thread")]
         async fn an_aggregate_waits_for_its_slow_and_failing_head_and_another_does_not() {

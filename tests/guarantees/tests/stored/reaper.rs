@@ -9,6 +9,8 @@ const RELEASED: &str = "status = 'pending' AND claimed_at IS NULL AND claimed_by
                         AND lost_leases = 1";
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_stale_lease_is_released_by_a_process_with_other_consumers_and_its_start_is_counted() {
         let scene = Scene::<Db>::new().await;
@@ -28,31 +30,35 @@ on_each_database! {
         running.stop().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn seventy_thousand_stale_leases_are_each_released_once_in_bounded_statements() {
-        let scene = Scene::<Db>::new().await;
-        scene.store(STORED, &["a-1"]).await;
-        scene.lease_to_a_stranger("a-1", -1).await;
-        let same = "consumer_name, source, status, headers, payload, received_at, next_attempt_at, claimed_at, \
-                    claimed_by, claim_token";
-        scene.run(&format!(
-            "INSERT INTO inbox_messages (message_id, {same}) \
-             WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 700) \
-             SELECT concat(a.i, '-', b.i), {same} FROM inbox_messages, n a, n b WHERE b.i <= 100"
-        ))
-        .await;
-        let (one, other) = tokio::join!(start(scene.inbox(AUDIT)), start(scene.inbox(AUDIT)));
-        eventually("all are released", || async {
-            // Counting them takes the server a while.
-            tokio::time::sleep(SECOND / 2).await;
-            scene.rows(RELEASED).await == 70_001
-        })
-        .await;
-        tokio::join!(one.stop(), other.stop());
-        // Only there a row shows which transaction wrote it.
-        if Db::NAME == Postgres::NAME {
-            let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
-            assert!(most <= 10_000, "{most} rows at once");
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn seventy_thousand_stale_leases_are_each_released_once_in_bounded_statements() {
+            let scene = Scene::<Db>::new().await;
+            scene.store(STORED, &["a-1"]).await;
+            scene.lease_to_a_stranger("a-1", -1).await;
+            let same = "consumer_name, source, status, headers, payload, received_at, next_attempt_at, claimed_at, \
+                        claimed_by, claim_token";
+            scene.run(&format!(
+                "INSERT INTO inbox_messages (message_id, {same}) \
+                 WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 700) \
+                 SELECT concat(a.i, '-', b.i), {same} FROM inbox_messages, n a, n b WHERE b.i <= 100"
+            ))
+            .await;
+            let (one, other) = tokio::join!(start(scene.inbox(AUDIT)), start(scene.inbox(AUDIT)));
+            eventually("all are released", || async {
+                // Counting them takes the server a while.
+                tokio::time::sleep(SECOND / 2).await;
+                scene.rows(RELEASED).await == 70_001
+            })
+            .await;
+            tokio::join!(one.stop(), other.stop());
+            // Only there a row shows which transaction wrote it.
+            if Db::NAME == Postgres::NAME {
+                let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
+                assert!(most <= 10_000, "{most} rows at once");
+            }
         }
     }
 }

@@ -67,6 +67,8 @@ async fn postgres_behind_a_pooler_stores_retries_reaps_and_keeps_the_order() {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn the_pool_needs_three_connections_beside_the_workers_and_gets_them_back_clean() {
         let scene = Scene::<Db>::new().await;

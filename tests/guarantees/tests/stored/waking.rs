@@ -10,6 +10,8 @@ use crate::clerk::Hold;
 use crate::scene::{DUE, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start};
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_process_needs_no_poll_for_its_receipts_their_successors_and_their_retries() {
         let scene = Scene::<Db>::new().await;

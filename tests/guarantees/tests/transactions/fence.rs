@@ -170,6 +170,7 @@ impl Prevention for sqlx::Postgres {
     const BEGUN: &'static str = Self::TEXT;
 }
 
+#[cfg(feature = "servers")]
 impl Prevention for sqlx::MySql {
     const ANSWERS: [&'static str; 2] = [on_mysql::BY_XA, ""];
     const TEXT: &'static str = "XAER_RMFAIL";
@@ -304,6 +305,7 @@ on_each_database! {
     }
 }
 
+#[cfg(feature = "servers")]
 mod on_postgres {
     use super::postgres::{charge, of};
     use super::*;
@@ -545,6 +547,7 @@ mod on_postgres {
     }
 }
 
+#[cfg(feature = "servers")]
 mod on_mysql {
     use super::mysql::of;
     use super::*;

@@ -570,51 +570,6 @@ mod on_sqlite {
                                'schema_version', 'shrink_memory', 'soft_heap_limit', 'user_version'";
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn no_setting_of_a_handler_reaches_the_next_message_or_delays_it() {
-        let sandbox = Sqlite::fresh(2).await;
-        let names =
-            format!("SELECT name FROM pragma_pragma_list WHERE name NOT IN ({NO_SETTINGS})");
-        let mut settings = Sqlite::texts(&sandbox.pool, &names).await;
-        // Nothing but this tells what it is set to.
-        settings.retain(|name| name != "case_sensitive_like");
-        let mut looks: Vec<_> = settings
-            .into_iter()
-            .map(|name| (format!("PRAGMA {name}"), name))
-            .collect();
-        looks.push((
-            "SELECT 'a' LIKE 'A'".to_owned(),
-            "case_sensitive_like".to_owned(),
-        ));
-        let values = ["0", "1", "77", "memory", "exclusive"];
-        let mut script = Script::default();
-        for (look, name) in &looks {
-            script = script.always(&format!("before {name}"), [swallow(look)]);
-            for value in values {
-                let change = format!("PRAGMA {name} = {value}");
-                script = script
-                    .always(&change, [swallow(&change)])
-                    .always(&format!("after {change}"), [swallow(look)]);
-            }
-        }
-        let stage = stage(&sandbox, script, charge::handler()).await;
-        for (_, name) in &looks {
-            let before = format!("before {name}");
-            stage.deliver(&before).await;
-            for value in values {
-                let change = format!("PRAGMA {name} = {value}");
-                let after = format!("after {change}");
-                stage.deliver(&change).await;
-                stage.deliver(&after).await;
-                let script = &stage.script;
-                assert_eq!(script.answers(&after), script.answers(&before), "{change}");
-                assert_eq!(stage.verdicts(&after), [Verdict::Ack], "{change}");
-            }
-        }
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
-        stage.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn a_temporary_table_in_the_place_of_the_pools_own_hides_no_table_from_the_next_message()
     {
         let sandbox = Sqlite::fresh(2).await;
@@ -719,6 +674,55 @@ mod on_sqlite {
         assert_eq!(sandbox.ledger_total().await, 0);
         stage.stop().await;
         Sqlite::assert_clean(&sandbox.pool).await;
+    }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn no_setting_of_a_handler_reaches_the_next_message_or_delays_it() {
+            let sandbox = Sqlite::fresh(2).await;
+            let names =
+                format!("SELECT name FROM pragma_pragma_list WHERE name NOT IN ({NO_SETTINGS})");
+            let mut settings = Sqlite::texts(&sandbox.pool, &names).await;
+            // Nothing but this tells what it is set to.
+            settings.retain(|name| name != "case_sensitive_like");
+            let mut looks: Vec<_> = settings
+                .into_iter()
+                .map(|name| (format!("PRAGMA {name}"), name))
+                .collect();
+            looks.push((
+                "SELECT 'a' LIKE 'A'".to_owned(),
+                "case_sensitive_like".to_owned(),
+            ));
+            let values = ["0", "1", "77", "memory", "exclusive"];
+            let mut script = Script::default();
+            for (look, name) in &looks {
+                script = script.always(&format!("before {name}"), [swallow(look)]);
+                for value in values {
+                    let change = format!("PRAGMA {name} = {value}");
+                    script = script
+                        .always(&change, [swallow(&change)])
+                        .always(&format!("after {change}"), [swallow(look)]);
+                }
+            }
+            let stage = stage(&sandbox, script, charge::handler()).await;
+            for (_, name) in &looks {
+                let before = format!("before {name}");
+                stage.deliver(&before).await;
+                for value in values {
+                    let change = format!("PRAGMA {name} = {value}");
+                    let after = format!("after {change}");
+                    stage.deliver(&change).await;
+                    stage.deliver(&after).await;
+                    let script = &stage.script;
+                    assert_eq!(script.answers(&after), script.answers(&before), "{change}");
+                    assert_eq!(stage.verdicts(&after), [Verdict::Ack], "{change}");
+                }
+            }
+            assert_eq!(sandbox.dead_letters().await, [""; 0]);
+            stage.stop().await;
+        }
     }
 }
 

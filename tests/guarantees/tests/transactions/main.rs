@@ -1,13 +1,22 @@
 //! The transaction and the session that a handler is given, and what its mistakes can do to them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod fence;
+#[cfg(feature = "servers")]
 mod isolation;
+#[cfg(feature = "servers")]
 mod leftovers;
+#[cfg(feature = "servers")]
 mod lost_updates;
+#[cfg(feature = "servers")]
 mod pooler;
+#[cfg(feature = "servers")]
 mod round_trips;
+#[cfg(feature = "servers")]
 mod sessions;
+#[cfg(feature = "servers")]
 mod unit_test;
+#[cfg(feature = "servers")]
 mod versions;

@@ -304,37 +304,6 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
     scene.end(66).await;
 }
 
-/// What is planned while there are few claims is run when there are many.
-#[tokio::test(flavor = "multi_thread")]
-async fn no_message_reads_all_claims() {
-    for messages_per_transaction in [1, 16] {
-        let scene = Scene::with(messages_per_transaction).await;
-        let pool = &scene.sandbox.pool;
-        // New ones, and the same again as duplicates. The server analyses a table by itself when it has fifty rows.
-        for later in [false, true] {
-            for _ in 0..2 {
-                let ids = ids(if later { 300 } else { 50 });
-                scene.publish(ids.iter().map(|id| format!("{id}-{later}")));
-                all_acked(&scene.broker).await;
-            }
-            Postgres::run(pool, "ANALYZE inbox_processed_messages").await;
-        }
-        scene.running.stop().await;
-        let told = async |column: &str| {
-            let sql = format!(
-                "SELECT {column} FROM pg_stat_user_tables WHERE relname = 'inbox_processed_messages'"
-            );
-            Postgres::number(pool, &sql).await
-        };
-        eventually("the server has counted everything", || async {
-            told("n_tup_ins").await == 351
-        })
-        .await;
-        let read = told("seq_tup_read").await;
-        assert_eq!(read, 0, "{messages_per_transaction} for each transaction");
-    }
-}
-
 /// Nothing is kept of any message when the plans are made, and then, as in an outage, of very many.
 async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
     let scene = Scene::with(messages_per_transaction).await;
@@ -382,14 +351,6 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn claims_do_not_go_on_reading_all_that_is_kept_of_other_messages() {
-    tokio::join!(
-        finds_what_is_kept_by_its_id(1),
-        finds_what_is_kept_by_its_id(16)
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_next() {
     let scene = Scene::with(1).await;
     eventually("the connection is back in the pool", || async {
@@ -414,4 +375,47 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
     ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(2).await;
+}
+
+mod slow {
+    use super::*;
+
+    /// What is planned while there are few claims is run when there are many.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_message_reads_all_claims() {
+        for messages_per_transaction in [1, 16] {
+            let scene = Scene::with(messages_per_transaction).await;
+            let pool = &scene.sandbox.pool;
+            // New ones, and the same again as duplicates. The server analyses a table by itself when it has fifty rows.
+            for later in [false, true] {
+                for _ in 0..2 {
+                    let ids = ids(if later { 300 } else { 50 });
+                    scene.publish(ids.iter().map(|id| format!("{id}-{later}")));
+                    all_acked(&scene.broker).await;
+                }
+                Postgres::run(pool, "ANALYZE inbox_processed_messages").await;
+            }
+            scene.running.stop().await;
+            let told = async |column: &str| {
+                let sql = format!(
+                    "SELECT {column} FROM pg_stat_user_tables WHERE relname = 'inbox_processed_messages'"
+                );
+                Postgres::number(pool, &sql).await
+            };
+            eventually("the server has counted everything", || async {
+                told("n_tup_ins").await == 351
+            })
+            .await;
+            let read = told("seq_tup_read").await;
+            assert_eq!(read, 0, "{messages_per_transaction} for each transaction");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn claims_do_not_go_on_reading_all_that_is_kept_of_other_messages() {
+        tokio::join!(
+            finds_what_is_kept_by_its_id(1),
+            finds_what_is_kept_by_its_id(16)
+        );
+    }
 }

@@ -1,4 +1,4 @@
-//! What holds on one server or version by itself, and on another only with care. `tests/run --all-versions` has both.
+//! What holds on one server or version by itself, and on another only with care. `tests/run --all` has both.
 
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
 
 on_each_server! {
+    slow: mysql;
+
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,

@@ -1,15 +1,13 @@
-//! The RabbitMQ adapter against a real server: `AMQP_URL` and `RABBITMQ_MANAGEMENT_URL` say which.
-#![cfg(all(feature = "rabbitmq", feature = "testing"))]
-#![allow(clippy::unwrap_used, clippy::expect_used)]
+//! The RabbitMQ adapter on its own, without an inbox.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::num::NonZeroUsize;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::IdProblem;
+use inbox_guarantees::{environment, unique};
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
     Assignment, Delivery, SettleError, SettleToken, Source, SourceError, Verdict,
@@ -30,25 +28,12 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
 
-fn setting(name: &str) -> String {
-    std::env::var(name).unwrap_or_else(|_| {
-        panic!("{name} is not set: these tests need a RabbitMQ server, which `tests/run` starts")
-    })
-}
-
 fn url() -> String {
-    setting("AMQP_URL")
+    environment("AMQP_URL")
 }
 
 fn broker() -> RabbitMq {
     RabbitMq::new(url())
-}
-
-/// A name that no other test and no other run uses.
-fn unique(what: &str) -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    format!("inbox-test-{}-{next}-{what}", std::process::id())
 }
 
 /// A queue that the server removes by itself should the test not come so far.
@@ -258,7 +243,7 @@ fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
 
 /// One request to the server's management interface: status and body.
 fn manage(method: &str, path: &str) -> (u16, String) {
-    let url = setting("RABBITMQ_MANAGEMENT_URL");
+    let url = environment("RABBITMQ_MANAGEMENT_URL");
     let rest = url.strip_prefix("http://").expect("a http url");
     let (user, host) = rest.split_once('@').expect("a user in the url");
     let host = host.trim_end_matches('/');

@@ -6,7 +6,7 @@ use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{HandlerError, Inbox, Tables, Tx, inbox_handler};
 use sqlx::Pool;
 
-use crate::sessions::{Answering as _, polled};
+use super::sessions::{Answering as _, polled};
 
 /// Drops `work` after one poll, after two, and so on until it ends by itself.
 async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl AsyncFn() -> T) {

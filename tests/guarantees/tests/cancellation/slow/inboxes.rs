@@ -21,7 +21,7 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{MySql, Pool, Postgres};
 
-use crate::assertions::{assert_consistent, assert_each_once};
+use super::assertions::{assert_consistent, assert_each_once};
 
 /// A number of an attempt at which what fails at first does so no more.
 const LATER: u32 = 2;

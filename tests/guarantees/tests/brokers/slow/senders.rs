@@ -14,7 +14,7 @@ use tokio::process::Command;
 /// Standard Webhooks decodes it; the others take it as it is.
 const SECRET: &str = "whsec_b25seSBmb3IgdGhlIHRlc3RzIG9mIHNlbmRlcnM/Pz8=";
 
-const INSTALL: &str = "`tests/run` installs node and the libraries of tests/senders";
+const INSTALL: &str = "`tests/run --all` installs node and the libraries of tests/senders";
 
 /// Id, type and body.
 type Hook = (String, String, String);
