@@ -2,7 +2,7 @@
 
 use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
 use serde::Deserialize;
-use sqlx::Postgres;
+use sqlx::Sqlite;
 
 #[derive(Deserialize)]
 struct OrderPlaced {
@@ -11,7 +11,7 @@ struct OrderPlaced {
 }
 
 #[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+async fn charge(order: OrderPlaced, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     sqlx::query("UPDATE accounts SET balance = balance - $1 WHERE id = $2")
         .bind(order.amount_cents)
         .bind(&order.account)
@@ -22,7 +22,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let pool = sqlx::PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    let pool = sqlx::SqlitePool::connect(&std::env::var("DATABASE_URL")?).await?;
     let _inbox = Inbox::builder(pool).register(charge::handler());
     Ok(())
 }
