@@ -7,9 +7,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 
-mod slow {
-    mod assertions;
-    mod inboxes;
-    mod public;
-    mod sessions;
-}
+mod assertions;
+mod inboxes;
+mod public;
+mod sessions;

@@ -6,7 +6,7 @@ use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{HandlerError, Inbox, Tables, Tx, inbox_handler};
 use sqlx::Pool;
 
-use super::sessions::{Answering as _, polled};
+use crate::sessions::{Answering as _, polled};
 
 /// Drops `work` after one poll, after two, and so on until it ends by itself.
 async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl AsyncFn() -> T) {
@@ -22,6 +22,8 @@ async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl Asyn
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     #[inbox_handler(consumer = "billing")]
     async fn charge(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())
@@ -39,25 +41,29 @@ on_each_database! {
         .await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dropped_look_at_dead_letters_leaves_the_pool_clean() {
-        let sandbox = Db::fresh(3).await;
-        let (pool, _tap) = Db::unhurried(&sandbox).await;
-        let letters = DeadLetters::open(pool.clone(), &Tables::default()).await.unwrap();
-        let all = DeadLetterQuery::new();
-        drop_at_each_poll(&pool, async || letters.list(&all).await.unwrap()).await;
-        drop_at_each_poll(&pool, async || letters.count(&all).await.unwrap()).await;
-        drop_at_each_poll(&pool, async || letters.show(1).await.unwrap_err()).await;
-    }
+    mod slow {
+        use super::*;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dropped_build_leaves_the_pool_clean() {
-        let (sandbox, broker) = (Db::fresh(3).await, MemoryBroker::new());
-        let (pool, _tap) = Db::unhurried(&sandbox).await;
-        drop_at_each_poll(&pool, async || {
-            let builder = Inbox::builder(pool.clone()).source("orders", broker.queue("orders"));
-            builder.register(charge::handler()).concurrency(1).build().await.unwrap()
-        })
-        .await;
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_dropped_look_at_dead_letters_leaves_the_pool_clean() {
+            let sandbox = Db::fresh(3).await;
+            let (pool, _tap) = Db::unhurried(&sandbox).await;
+            let letters = DeadLetters::open(pool.clone(), &Tables::default()).await.unwrap();
+            let all = DeadLetterQuery::new();
+            drop_at_each_poll(&pool, async || letters.list(&all).await.unwrap()).await;
+            drop_at_each_poll(&pool, async || letters.count(&all).await.unwrap()).await;
+            drop_at_each_poll(&pool, async || letters.show(1).await.unwrap_err()).await;
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_dropped_build_leaves_the_pool_clean() {
+            let (sandbox, broker) = (Db::fresh(3).await, MemoryBroker::new());
+            let (pool, _tap) = Db::unhurried(&sandbox).await;
+            drop_at_each_poll(&pool, async || {
+                let builder = Inbox::builder(pool.clone()).source("orders", broker.queue("orders"));
+                builder.register(charge::handler()).concurrency(1).build().await.unwrap()
+            })
+            .await;
+        }
     }
 }

@@ -21,7 +21,7 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{MySql, Pool, Postgres};
 
-use super::assertions::{assert_consistent, assert_each_once};
+use crate::assertions::{assert_consistent, assert_each_once};
 
 /// A number of an attempt at which what fails at first does so no more.
 const LATER: u32 = 2;
@@ -104,60 +104,64 @@ on_each_database! {
         }
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_runtime_dropped_at_any_moment_leaves_its_pool_clean_and_no_half_work() {
-        const ROUNDS: u64 = 100;
-        let ways = [Way::Alone, Way::Shared, Way::Batches];
-        let mut random = fastrand::Rng::with_seed(7);
-        let sandbox = Db::fresh(4).await;
-        let broker = MemoryBroker::new();
-        let mut all = Vec::new();
-        for round in 0..ROUNDS {
-            let way = ways[random.usize(..ways.len())];
-            warm_up(&sandbox.pool).await;
-            let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, way));
-            let inbox = building.await;
-            for (number, kind) in ["m", "m", "m", "retry", "m", "deadly", "m", "broken"].iter().enumerate() {
-                let id = format!("{kind}-{round}-{number}");
-                broker.publish_copies("orders", message(&id), random.u32(1..3));
-                all.push(id);
-            }
-            let lives = Duration::from_micros(random.u64(..25_000));
-            let in_background = random.bool();
-            // A thread that may wait, outside of this runtime.
-            tokio::task::spawn_blocking(move || {
-                let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-                runtime.spawn(inbox.run_until(pending()));
-                std::thread::sleep(lives);
-                if in_background {
-                    runtime.shutdown_background();
-                } else {
-                    drop(runtime);
+    mod slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_runtime_dropped_at_any_moment_leaves_its_pool_clean_and_no_half_work() {
+            const ROUNDS: u64 = 100;
+            let ways = [Way::Alone, Way::Shared, Way::Batches];
+            let mut random = fastrand::Rng::with_seed(7);
+            let sandbox = Db::fresh(4).await;
+            let broker = MemoryBroker::new();
+            let mut all = Vec::new();
+            for round in 0..ROUNDS {
+                let way = ways[random.usize(..ways.len())];
+                warm_up(&sandbox.pool).await;
+                let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, way));
+                let inbox = building.await;
+                for (number, kind) in ["m", "m", "m", "retry", "m", "deadly", "m", "broken"].iter().enumerate() {
+                    let id = format!("{kind}-{round}-{number}");
+                    broker.publish_copies("orders", message(&id), random.u32(1..3));
+                    all.push(id);
                 }
-            })
-            .await
-            .unwrap();
-            assert_consistent(&sandbox).await;
-            if round % 10 == 0 {
-                eventually("nobody has a connection", || async {
-                    sandbox.pool.num_idle() == usize::try_from(sandbox.pool.size()).unwrap()
+                let lives = Duration::from_micros(random.u64(..25_000));
+                let in_background = random.bool();
+                // A thread that may wait, outside of this runtime.
+                tokio::task::spawn_blocking(move || {
+                    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+                    runtime.spawn(inbox.run_until(pending()));
+                    std::thread::sleep(lives);
+                    if in_background {
+                        runtime.shutdown_background();
+                    } else {
+                        drop(runtime);
+                    }
                 })
-                .await;
-                Db::assert_clean(&sandbox.pool).await;
+                .await
+                .unwrap();
+                assert_consistent(&sandbox).await;
+                if round % 10 == 0 {
+                    eventually("nobody has a connection", || async {
+                        sandbox.pool.num_idle() == usize::try_from(sandbox.pool.size()).unwrap()
+                    })
+                    .await;
+                    Db::assert_clean(&sandbox.pool).await;
+                }
             }
+            let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, Way::Shared));
+            let running = Running::start(building.await);
+            all_acked(&broker).await;
+            running.stop().await;
+            // What was in work at more ends than it has attempts is given up, and that on a slow database is some of it.
+            let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%ended with their process%'";
+            let given_up = Db::texts(&sandbox.pool, ended).await;
+            assert!(given_up.len() < all.len() / 10, "{given_up:?}");
+            all.retain(|id| !given_up.contains(id));
+            assert_each_once(&sandbox, &all).await;
+            assert_consistent(&sandbox).await;
+            Db::assert_clean(&sandbox.pool).await;
         }
-        let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, Way::Shared));
-        let running = Running::start(building.await);
-        all_acked(&broker).await;
-        running.stop().await;
-        // What was in work at more ends than it has attempts is given up, and that on a slow database is some of it.
-        let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%ended with their process%'";
-        let given_up = Db::texts(&sandbox.pool, ended).await;
-        assert!(given_up.len() < all.len() / 10, "{given_up:?}");
-        all.retain(|id| !given_up.contains(id));
-        assert_each_once(&sandbox, &all).await;
-        assert_consistent(&sandbox).await;
-        Db::assert_clean(&sandbox.pool).await;
     }
 }
 
@@ -490,22 +494,26 @@ async fn at_each_packet_in_each_way<Db: Wired>(
     assert!(all.iter().all(|packets| *packets >= 15), "{all:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 6)]
-async fn a_runtime_dropped_at_any_packet_to_or_from_postgres_leaves_nothing_behind() {
-    at_each_packet_in_each_way(Dropped::Runtime, postgres::register).await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 6)]
-async fn run_until_dropped_at_any_packet_to_or_from_postgres_leaves_nothing_behind() {
-    at_each_packet_in_each_way(Dropped::RunUntil, postgres::register).await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 6)]
+    async fn a_runtime_dropped_at_any_packet_to_or_from_postgres_leaves_nothing_behind() {
+        at_each_packet_in_each_way(Dropped::Runtime, postgres::register).await;
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 6)]
-async fn a_runtime_dropped_at_any_packet_to_or_from_mysql_leaves_nothing_behind() {
-    at_each_packet_in_each_way(Dropped::Runtime, mysql::register).await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 6)]
+    async fn run_until_dropped_at_any_packet_to_or_from_postgres_leaves_nothing_behind() {
+        at_each_packet_in_each_way(Dropped::RunUntil, postgres::register).await;
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 6)]
-async fn run_until_dropped_at_any_packet_to_or_from_mysql_leaves_nothing_behind() {
-    at_each_packet_in_each_way(Dropped::RunUntil, mysql::register).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 6)]
+    async fn a_runtime_dropped_at_any_packet_to_or_from_mysql_leaves_nothing_behind() {
+        at_each_packet_in_each_way(Dropped::Runtime, mysql::register).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 6)]
+    async fn run_until_dropped_at_any_packet_to_or_from_mysql_leaves_nothing_behind() {
+        at_each_packet_in_each_way(Dropped::RunUntil, mysql::register).await;
+    }
 }

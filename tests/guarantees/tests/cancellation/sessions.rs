@@ -17,8 +17,8 @@ use inbox_runtime::handler::Isolation;
 use inbox_runtime::{Envelope, InboxDatabase, MessageId, Tables};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
-use super::assertions::{assert_consistent, assert_each_once};
-use super::inboxes::Wired as _;
+use crate::assertions::{assert_consistent, assert_each_once};
+use crate::inboxes::Wired as _;
 
 /// Polls `future` at most so often, then drops it: at once, or when it would be polled again, which is when what it
 /// waited for has come.
@@ -175,6 +175,8 @@ fn committed(outcome: &CommitOutcome) {
 }
 
 on_each_database! {
+    slow: mysql, sqlite;
+
     async fn book(session: &mut Session<Db>, id: &str) -> Result<(), sqlx::Error> {
         let (id, tx) = (MessageId::new(id).unwrap(), session.tx());
         bill!(Db, OrderPlaced { account: "acc-1".to_owned(), amount: 100 }, id, tx);
