@@ -95,8 +95,8 @@ keep_logs() {
     mkdir -p "$kept"
     cp "$work"/logs/*.log "$kept/"
     # shellcheck disable=SC2154 # set by the caller
-    for log in "$servers"/*/log "$work"/*/*/log; do
-        [ ! -e "$log" ] || cp "$log" "$kept/$(tr / - <<<"${log#"${log%/*/*/log}/"}")"
+    for log in "${servers:-$work}"/*/log "$work"/*/*/log; do
+        [ ! -f "$log" ] || cp "$log" "$kept/$(tr / - <<<"${log#"${log%/*/*/log}/"}")"
     done
 }
 
