@@ -2,7 +2,7 @@
 #
 #   docker compose up --wait
 #   set -a; . tests/compose.env; set +a
-#   cargo nextest run --workspace --all-features
+#   cargo nextest run --all-features
 #   docker compose down --volumes
 #
 # Versions, accounts and settings follow `tests/services`. Needs Docker Compose 2.23.1 or later.
@@ -16,6 +16,7 @@ x-healthcheck: &healthcheck
 services:
   postgres:
     image: postgres:15
+    shm_size: 1g # It holds the statistics of the tests' many databases.
     command: >-
       postgres -c max_connections=500 -c max_prepared_transactions=20 -c fsync=off -c full_page_writes=off
       -c autovacuum=off
@@ -60,7 +61,7 @@ services:
     image: rabbitmq:3.10-management
     configs:
       - { source: rabbitmq, target: /etc/rabbitmq/conf.d/zz-inbox.conf }
-    ports: ["127.0.0.1:25672:5672", "127.0.0.1:25673:15672"]
+    ports: ["127.0.0.1:15670:5672", "127.0.0.1:15669:15672"]
     healthcheck:
       <<: *healthcheck
       # Not rabbitmq-diagnostics: as root it can create the cookie file first, and the server then cannot read it.

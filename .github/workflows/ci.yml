@@ -27,6 +27,9 @@ jobs:
         command: [tests/run, tests/run --all]
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # tests/release compares the API with the newest tag.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
       - uses: mamba-org/setup-micromamba@v2
         with:
