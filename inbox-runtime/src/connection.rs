@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 pub(crate) use inbox_core::ClosedUnlessDone;
 use inbox_core::InboxDatabase;
 use sqlx::{Connection as _, Database, Pool};
+use sqlx_core::transaction::TransactionManager as _;
 
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -45,6 +46,36 @@ pub(crate) async fn read<'a, Db: InboxDatabase, T>(
     reading.rollback().await?;
     conn.done();
     Ok(answer)
+}
+
+/// A connection for statements that need no transaction. It is closed unless [`finish`](Self::finish) succeeds.
+pub(crate) struct Checkout<Db: InboxDatabase> {
+    conn: ClosedUnlessDone<Db>,
+    /// Whether an open transaction keeps the connection on one session behind a pooler.
+    is_pinned: bool,
+}
+
+impl<Db: InboxDatabase> Checkout<Db> {
+    pub(crate) async fn new(pool: &Pool<Db>, statements: &Db::Statements) -> sqlx::Result<Self> {
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let is_pinned = Db::is_behind_pooler(statements);
+        if is_pinned {
+            Db::TransactionManager::begin(&mut conn.conn, None).await?;
+        }
+        Ok(Self { conn, is_pinned })
+    }
+
+    pub(crate) fn get(&mut self) -> &mut Db::Connection {
+        &mut self.conn.conn
+    }
+
+    pub(crate) async fn finish(mut self) -> sqlx::Result<()> {
+        if self.is_pinned {
+            Db::TransactionManager::commit(self.get()).await?;
+        }
+        self.conn.done();
+        Ok(())
+    }
 }
 
 /// When a connection that is taken now returns to the pool, however busy it is. Only there is one closed for its age,

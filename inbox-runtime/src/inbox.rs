@@ -9,10 +9,11 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::admin::OperatorError;
+use crate::admin::stored::{Progress, Rehearsal};
+use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, keep_watch};
-use crate::operate::stored::{Progress, Rehearsal};
-use crate::operate::{OperatorError, Purge, Reporter};
 use crate::process::{Review, hand_back, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;

@@ -97,6 +97,7 @@
 //! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod admin;
 pub mod brokers;
 mod configure;
 mod connection;
@@ -104,9 +105,9 @@ mod connection;
 mod console;
 pub mod guide;
 mod inbox;
+mod maintenance;
 mod model;
 mod observe;
-mod operate;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
@@ -117,6 +118,7 @@ mod signal;
 pub mod testing;
 mod wait;
 
+pub use admin::{OperatorError, dead_letters, outbox, stored};
 pub use configure::{BuildError, InboxBuilder};
 #[cfg(feature = "dashboard")]
 pub use console::Dashboard;
@@ -124,11 +126,9 @@ pub use console::Dashboard;
 #[doc(hidden)]
 pub use console::command;
 pub use inbox::{Inbox, Stopped};
+pub use maintenance::{PurgePolicy, migrate, migrate_tables};
 pub use model::RetryPolicy;
 pub use observe::{LOG_FILTER, Monitor};
-pub use operate::{
-    OperatorError, PurgePolicy, dead_letters, migrate, migrate_tables, outbox, stored,
-};
 pub use signal::shutdown_signal;
 
 #[doc(hidden)]

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::configure::{BuildError, InboxBuilder};
 use crate::inbox::{Inbox, Stopped};
-use crate::operate::migrate_boxed;
+use crate::maintenance::migrate_boxed;
 
 type Building<Db> = BoxFuture<'static, Result<Inbox<Db>, BuildError>>;
 type Migrating<'a> = BoxFuture<'a, Result<(), MigrationError>>;

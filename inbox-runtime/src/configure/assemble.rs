@@ -12,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
+use crate::maintenance::{Purge, Reporter, Retentions};
 use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
     SharingLimits, Subscriber, UNROUTED_LANE, listens_to,
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
-use crate::operate::{Purge, Reporter, Retentions};
 use crate::process::Review;
 use crate::receive::{BrokerReceiver, Demands, Poller};
 use crate::relay::Relay;

@@ -13,10 +13,10 @@ use super::assemble::assemble;
 use super::checks;
 use super::config::Config;
 use crate::inbox::Inbox;
+use crate::maintenance::history::History;
+use crate::maintenance::{inspect, migrate_tables};
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
-use crate::operate::history::History;
-use crate::operate::{inspect, migrate_tables};
 use crate::receive::{Demands, Storable};
 
 /// How long a broker may take to report its settings before the inbox is built without them.

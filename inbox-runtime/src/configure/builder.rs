@@ -11,9 +11,9 @@ use sqlx::Pool;
 use super::build::{BuildError, build};
 use super::config::{Candidate, Config};
 use crate::inbox::Inbox;
+use crate::maintenance::PurgePolicy;
 use crate::model::{RelayPolicy, RetryPolicy};
 use crate::observe::{Propagator, Traces};
-use crate::operate::PurgePolicy;
 
 impl<Db: InboxDatabase> Inbox<Db> {
     /// Starts the configuration of an inbox on the database of `pool`.

@@ -10,10 +10,10 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
+use crate::maintenance::PurgePolicy;
+use crate::maintenance::history::Version;
 use crate::model::{Settings, SharingLimits, Taker};
 use crate::observe::{StepHook, Traces};
-use crate::operate::PurgePolicy;
-use crate::operate::history::Version;
 
 /// How many messages share a transaction by default.
 const SHARING: usize = 16;

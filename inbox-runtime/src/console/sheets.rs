@@ -9,7 +9,7 @@ use inbox_core::{
 
 use super::sheet::Cell::{self, Bytes, Count, Empty, Id, Number, Rate, Span, State, Time};
 use super::sheet::Sheet;
-use crate::operate::operator::{ActReport, Overview, Presence, Survey};
+use crate::admin::operator::{ActReport, Overview, Presence, Survey};
 
 /// Growth is not told from less.
 const SHORTEST_SPAN: Duration = Duration::from_mins(10);

@@ -10,10 +10,10 @@ use inbox_core::{
 
 use super::steps::{Fence, call};
 use super::worker::{Asked, Begun, Failure, Unhandled};
+use crate::admin::stored::{Progress, Rehearsal};
+use crate::admin::{Access, OperatorError, release, rolled_back};
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::model::{Context, Registered, handler_of_row};
-use crate::operate::stored::{Progress, Rehearsal};
-use crate::operate::{Access, OperatorError, release, rolled_back};
 
 /// How many messages are in memory at a time.
 const AT_ONCE: usize = 32;

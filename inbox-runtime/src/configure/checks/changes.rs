@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::HandlerSpec;
 
+use crate::maintenance::history::{History, Version};
 use crate::model::{Subscription, Taker, place};
-use crate::operate::history::{History, Version};
 
 /// Handlers that have worked with another consumer or id and never run with this one, unless they start `afresh`.
 pub(super) fn identities(

@@ -10,9 +10,9 @@ use inbox_core::{HandlerSpec, InboxDatabase};
 
 use self::sources::SourceFacts;
 use super::config::Config;
+use crate::maintenance::PurgePolicy;
+use crate::maintenance::history::History;
 use crate::model::{list, place};
-use crate::operate::PurgePolicy;
-use crate::operate::history::History;
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let settings = &config.settings;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use clap::{Args, Parser, Subcommand};
 use inbox_core::{Selection, Tables};
 
-use crate::operate::operator::Filter;
+use crate::admin::operator::Filter;
 
 /// Finds out why messages are stuck, and puts it right. Begin with `inbox status`.
 #[derive(Debug, Parser)]

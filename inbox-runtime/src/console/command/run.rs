@@ -15,10 +15,10 @@ use tokio::net::TcpListener;
 
 use super::arguments::{DeadLetters, Options, Outbox, Stored, Verb, Waiting};
 use super::screen::{Screen, complain, consents, write};
+use crate::admin::operator::{Act, Operator};
 use crate::console::page::Dashboard;
 use crate::console::{readable, sheets};
-use crate::operate::migrate_tables;
-use crate::operate::operator::{Act, Operator};
+use crate::maintenance::migrate_tables;
 use crate::signal::shutdown_signal;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(15);

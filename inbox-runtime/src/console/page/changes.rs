@@ -10,8 +10,8 @@ use maud::html;
 
 use super::parts::frame;
 use super::view::{Params, Problem, Visit};
+use crate::admin::operator::{Act, Operator};
 use crate::console::readable::line;
-use crate::operate::operator::{Act, Operator};
 
 /// How long the browser waits for an act. A longer one goes on by itself, and the page shows when it has ended.
 const PATIENCE: Duration = Duration::from_secs(3);

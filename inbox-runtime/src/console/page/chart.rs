@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 
+use crate::admin::operator::{Figures, MINUTES};
 use crate::console::readable::number;
-use crate::operate::operator::{Figures, MINUTES};
 
 const HEIGHT: f64 = 40.0;
 

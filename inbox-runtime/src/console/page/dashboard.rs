@@ -21,9 +21,9 @@ use super::guard::{Token, names_loopback};
 use super::parts::frame;
 use super::view::{Params, Problem, Visit};
 use super::views::show;
+use crate::admin::OperatorError;
+use crate::admin::operator::Operator;
 use crate::console::readable::line;
-use crate::operate::OperatorError;
-use crate::operate::operator::Operator;
 
 const LARGEST_FORM: usize = 16 << 10;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 
-use crate::operate::OperatorError;
-use crate::operate::operator::Filter;
+use crate::admin::OperatorError;
+use crate::admin::operator::Filter;
 
 /// The parameters of the query, and over them those of a form. Empty ones are none.
 #[derive(Clone, Default)]

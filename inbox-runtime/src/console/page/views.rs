@@ -7,10 +7,10 @@ use maud::{Markup, html};
 use super::chart::{chart, legend};
 use super::parts::{button, cell, frame, section, table};
 use super::view::{Problem, Visit};
+use crate::admin::operator::{ActReport, Filter, Operator};
 use crate::console::readable::{self, line, lines};
 use crate::console::sheet::Cell;
 use crate::console::sheets;
-use crate::operate::operator::{ActReport, Filter, Operator};
 
 /// How many rows a list has.
 const ROWS: u32 = 50;

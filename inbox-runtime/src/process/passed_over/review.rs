@@ -11,11 +11,12 @@ use inbox_core::{InboxDatabase, Passed, PassedOverRows, ReportRows};
 use tokio::sync::Notify;
 
 use super::missed::make_dead_letter;
+use crate::admin::Access;
+use crate::maintenance::history;
 use crate::model::{
     Context, Registered, Retry, Route, Subscribed, Subscriber, Subscription, Taker, place,
 };
 use crate::observe::Event;
-use crate::operate::{Access, history};
 use crate::process::worker::{Worker, statement};
 
 const LOOKING: &str = "looking at what was passed over";

@@ -9,10 +9,9 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
 use tokio_util::sync::CancellationToken;
 
-use super::access::Access;
 use super::history::{Version, file, file_proven};
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
-use crate::connection::limited;
+use crate::connection::{Checkout, limited};
 use crate::model::{Context, LONGEST_RETENTION, Taker};
 use crate::observe::{Condition, Counts, show_survey};
 
@@ -92,12 +91,12 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     async fn write_figures(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
-        let (cx, access) = (&*self.cx, Access::of(&self.cx));
-        let (_turn, mut conn) = cx.turn_with(access.connection()).await?;
+        let (cx, statements) = (&*self.cx, self.cx.layout.statements());
+        let (_turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
-        let mut rows = ReportRows::<Db>::new(conn.get(), access.statements());
+        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         // Every minute, or an old version that starts during a deploy would have the last word.
         let is_new_minute = report.minute != self.report.minute;
         if is_new_minute {
@@ -158,12 +157,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     /// Every process shows the last survey, so that no gauge goes stale when another one takes the turn.
     async fn survey(&self) -> sqlx::Result<()> {
-        let (cx, access) = (&*self.cx, Access::of(&self.cx));
-        let (statements, time) = (
-            access.statements(),
-            self.interval * (REPORTS_PER_SURVEY - 1),
-        );
-        let (turn, mut conn) = cx.turn_with(access.connection()).await?;
+        let (cx, statements) = (&*self.cx, self.cx.layout.statements());
+        let time = self.interval * (REPORTS_PER_SURVEY - 1);
+        let (turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         let is_ours = rows.take_turn::<Survey>("", SURVEY_TURN).await?;
         let mut survey = rows.all::<Survey>(1).await?.pop().map(|filed| filed.report);

@@ -4,8 +4,8 @@ use inbox_core::{ClaimKey, DeadLetterEntry, InboxDatabase, Session};
 
 use super::change::log;
 use super::store::DeadLetters;
-use crate::operate::access::{check_name, commit};
-use crate::operate::error::{OperatorError, Subject};
+use crate::admin::access::{check_name, commit};
+use crate::admin::error::{OperatorError, Subject};
 
 /// What was discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,10 +9,10 @@ use inbox_core::{
 use super::done::Done;
 use super::filter::Filter;
 use super::handle::Operator;
-use crate::operate::access::check_name;
-use crate::operate::dead_letters::Replay;
-use crate::operate::error::OperatorError;
-use crate::operate::reports::ActReport;
+use crate::admin::access::check_name;
+use crate::admin::dead_letters::Replay;
+use crate::admin::error::OperatorError;
+use crate::maintenance::reports::ActReport;
 
 /// How long it is kept who did what.
 const KEPT: Duration = Duration::from_hours(90 * 24);

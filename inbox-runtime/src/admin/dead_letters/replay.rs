@@ -4,8 +4,8 @@ use inbox_core::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Ses
 
 use super::change::log;
 use super::store::DeadLetters;
-use crate::operate::access::{check_name, commit, release};
-use crate::operate::error::{OperatorError, Subject};
+use crate::admin::access::{check_name, commit, release};
+use crate::admin::error::{OperatorError, Subject};
 
 /// The result of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

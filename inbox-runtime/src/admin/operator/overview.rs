@@ -6,9 +6,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use inbox_core::{Filed, InboxDatabase, SurveyRows};
 
 use super::handle::Operator;
+use crate::admin::error::OperatorError;
+use crate::maintenance::reports::{ActReport, Figures, ProcessReport, Survey};
 use crate::model::list;
-use crate::operate::error::OperatorError;
-use crate::operate::reports::{ActReport, Figures, ProcessReport, Survey};
 
 /// How many minutes the history has. The last is the one that has begun.
 pub(crate) const MINUTES: usize = 60;

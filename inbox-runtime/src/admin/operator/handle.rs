@@ -11,15 +11,15 @@ use inbox_core::{
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
+use crate::admin::access::{Access, CLAIM_TIMEOUT};
+use crate::admin::dead_letters::DeadLetters;
+use crate::admin::error::OperatorError;
+use crate::admin::outbox::Outbox;
+use crate::admin::stored::StoredMessages;
+use crate::maintenance::inspect::inspect;
+use crate::maintenance::reporter::measure;
+use crate::maintenance::reports::Survey;
 use crate::observe::Clock;
-use crate::operate::access::{Access, CLAIM_TIMEOUT};
-use crate::operate::dead_letters::DeadLetters;
-use crate::operate::error::OperatorError;
-use crate::operate::inspect::inspect;
-use crate::operate::outbox::Outbox;
-use crate::operate::reporter::measure;
-use crate::operate::reports::Survey;
-use crate::operate::stored::StoredMessages;
 
 pub(crate) struct Operator<Db: InboxDatabase> {
     pub(super) access: Arc<Access<Db>>,

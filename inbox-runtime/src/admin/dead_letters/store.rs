@@ -6,14 +6,14 @@ use std::sync::Arc;
 use inbox_core::{InboxDatabase, Tables};
 use sqlx::Pool;
 
-use crate::operate::access::Access;
-use crate::operate::error::OperatorError;
+use crate::admin::access::Access;
+use crate::admin::error::OperatorError;
 
 /// The dead letters of an inbox: to look at, to replay and to discard.
 ///
 /// Clones share the pool. What to do with a dead letter is described [here](crate::dead_letters).
 pub struct DeadLetters<Db: InboxDatabase> {
-    pub(in crate::operate) access: Arc<Access<Db>>,
+    pub(in crate::admin) access: Arc<Access<Db>>,
 }
 
 impl<Db: InboxDatabase> Clone for DeadLetters<Db> {

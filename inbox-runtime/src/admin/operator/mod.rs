@@ -13,4 +13,4 @@ pub(crate) use filter::Filter;
 pub(crate) use handle::Operator;
 pub(crate) use overview::{MINUTES, Overview, Presence};
 
-pub(crate) use super::reports::{ActReport, Figures, Survey};
+pub(crate) use crate::maintenance::reports::{ActReport, Figures, Survey};

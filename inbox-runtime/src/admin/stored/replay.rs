@@ -10,8 +10,8 @@ use inbox_core::{
 
 use super::progress::Progress;
 use super::store::StoredMessages;
-use crate::operate::access::{LONGEST_NAME, check_name, check_text, commit};
-use crate::operate::error::{OperatorError, Subject};
+use crate::admin::access::{LONGEST_NAME, check_name, check_text, commit};
+use crate::admin::error::{OperatorError, Subject};
 
 /// How many messages one transaction queues.
 const BATCH_SIZE: usize = 500;

@@ -5,15 +5,15 @@ use std::fmt;
 use inbox_core::{InboxDatabase, Tables};
 use sqlx::Pool;
 
-use crate::operate::access::Access;
-use crate::operate::dead_letters::DeadLetters;
-use crate::operate::error::OperatorError;
+use crate::admin::access::Access;
+use crate::admin::dead_letters::DeadLetters;
+use crate::admin::error::OperatorError;
 
 /// The stored messages of an inbox: to resume or skip where an aggregate is stopped, and to replay.
 ///
 /// Clones share the pool. When to do what is described [here](crate::stored).
 pub struct StoredMessages<Db: InboxDatabase> {
-    pub(in crate::operate) dead_letters: DeadLetters<Db>,
+    pub(in crate::admin) dead_letters: DeadLetters<Db>,
 }
 
 impl<Db: InboxDatabase> StoredMessages<Db> {

@@ -7,13 +7,13 @@ use inbox_core::{Expiring, InboxDatabase, Sleepers, SurveyRows};
 use super::done::Done;
 use super::filter::Filter;
 use super::handle::Operator;
+use crate::admin::access::{commit, limited};
+use crate::admin::error::{OperatorError, Subject};
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
+use crate::maintenance::purge::{BATCH_LIMIT, PurgePolicy, Sweep, Swept};
+use crate::maintenance::reports::Retentions;
 use crate::model::in_words;
 use crate::observe::Clock;
-use crate::operate::access::{commit, limited};
-use crate::operate::error::{OperatorError, Subject};
-use crate::operate::purge::{BATCH_LIMIT, PurgePolicy, Sweep, Swept};
-use crate::operate::reports::Retentions;
 
 /// Where the count of expired rows stops, for each table.
 const MOST_EXPIRED: u64 = 1_000_000;

@@ -3,9 +3,9 @@
 use inbox_core::{InboxDatabase, Session, StoppedAggregate};
 
 use super::store::StoredMessages;
-use crate::operate::access::{check_name, commit};
-use crate::operate::dead_letters::Replay;
-use crate::operate::error::{OperatorError, Subject};
+use crate::admin::access::{check_name, commit};
+use crate::admin::dead_letters::Replay;
+use crate::admin::error::{OperatorError, Subject};
 
 const PAGE_SIZE: usize = 50;
 

@@ -5,9 +5,9 @@ use inbox_core::{
 };
 
 use super::store::DeadLetters;
+use crate::admin::access::{CLAIM_TIMEOUT, limited};
+use crate::admin::error::{OperatorError, Subject};
 use crate::connection::STATEMENT_LIMIT;
-use crate::operate::access::{CLAIM_TIMEOUT, limited};
-use crate::operate::error::{OperatorError, Subject};
 
 impl<Db: InboxDatabase> DeadLetters<Db> {
     /// An entry as it is now, before a transaction is begun to change it.

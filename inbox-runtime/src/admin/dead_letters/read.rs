@@ -3,7 +3,7 @@
 use inbox_core::{DeadLetterEntry, DeadLetterQuery, InboxDatabase, StoredDeadLetter};
 
 use super::store::DeadLetters;
-use crate::operate::error::OperatorError;
+use crate::admin::error::OperatorError;
 
 /// Some dead letters, in the order of the query.
 #[derive(Debug, Clone, PartialEq, Eq)]

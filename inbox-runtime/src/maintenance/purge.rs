@@ -12,7 +12,7 @@ use crate::model::{Context, out_of_range};
 use crate::wait::backoff;
 
 /// How long a batch may take before its connection is closed; its statements end earlier.
-pub(super) const BATCH_LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
 /// How long opening a new connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ const STEPS_BACK: u32 = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PurgePolicy {
     rows: u32,
-    pub(super) pause: Duration,
+    pub(crate) pause: Duration,
     interval: Duration,
 }
 
@@ -94,16 +94,16 @@ impl PurgePolicy {
 }
 
 /// The way through one kind of rows, batch by batch.
-pub(super) struct Sweep {
+pub(crate) struct Sweep {
     rows: Expiring,
     limit: u32,
     from: Option<PurgePosition>,
     examined: u64,
-    pub(super) removed: u64,
+    pub(crate) removed: u64,
     batches: u64,
 }
 
-pub(super) enum Swept {
+pub(crate) enum Swept {
     Partly,
     Wholly,
     /// Another process is at it.
@@ -111,7 +111,7 @@ pub(super) enum Swept {
 }
 
 impl Sweep {
-    pub(super) const fn new(rows: Expiring, policy: PurgePolicy) -> Self {
+    pub(crate) const fn new(rows: Expiring, policy: PurgePolicy) -> Self {
         Self {
             rows,
             limit: policy.rows,
@@ -122,7 +122,7 @@ impl Sweep {
         }
     }
 
-    pub(super) const fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
+    pub(crate) const fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
         PurgeBatch {
             rows: self.rows,
             cutoff,
@@ -131,7 +131,7 @@ impl Sweep {
         }
     }
 
-    pub(super) fn note(&mut self, purged: Purged) -> Swept {
+    pub(crate) fn note(&mut self, purged: Purged) -> Swept {
         let Purged::Rows {
             examined,
             removed,

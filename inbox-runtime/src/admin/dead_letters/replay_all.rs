@@ -4,8 +4,8 @@ use inbox_core::{DeadLetterOrder, DeadLetterQuery, InboxDatabase};
 
 use super::replay::{Force, Replay};
 use super::store::DeadLetters;
-use crate::operate::access::{check_name, release};
-use crate::operate::error::OperatorError;
+use crate::admin::access::{check_name, release};
+use crate::admin::error::OperatorError;
 
 /// The running totals of [`DeadLetters::replay_all`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

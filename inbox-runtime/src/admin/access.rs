@@ -9,10 +9,9 @@ use inbox_core::{
     Severity, StoredRows, Tables, TransactionOptions,
 };
 use sqlx::Pool;
-use sqlx_core::transaction::TransactionManager as _;
 
 use super::error::{OperatorError, Subject};
-use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, read};
+use crate::connection::{Checkout, ClosedUnlessDone, STATEMENT_LIMIT, read};
 use crate::model::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
@@ -29,27 +28,6 @@ const TRIES: usize = 3;
 
 /// The longest name, in bytes.
 pub(super) const LONGEST_NAME: usize = 255;
-
-/// A connection that is closed unless it is [finished](Self::finish).
-pub(crate) struct Plain<Db: InboxDatabase> {
-    conn: ClosedUnlessDone<Db>,
-    /// Whether a transaction keeps it on one session behind a pooler.
-    is_pinned: bool,
-}
-
-impl<Db: InboxDatabase> Plain<Db> {
-    pub(crate) fn get(&mut self) -> &mut Db::Connection {
-        &mut self.conn.conn
-    }
-
-    pub(crate) async fn finish(mut self) -> sqlx::Result<()> {
-        if self.is_pinned {
-            Db::TransactionManager::commit(self.get()).await?;
-        }
-        self.conn.done();
-        Ok(())
-    }
-}
 
 pub(crate) struct Access<Db: InboxDatabase> {
     pub(super) pool: Pool<Db>,
@@ -122,13 +100,8 @@ impl<Db: InboxDatabase> Access<Db> {
     }
 
     /// A connection for statements that each run by themselves.
-    pub(crate) async fn connection(&self) -> sqlx::Result<Plain<Db>> {
-        let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
-        let is_pinned = Db::is_behind_pooler(self.statements());
-        if is_pinned {
-            Db::TransactionManager::begin(&mut conn.conn, None).await?;
-        }
-        Ok(Plain { conn, is_pinned })
+    pub(crate) async fn connection(&self) -> sqlx::Result<Checkout<Db>> {
+        Checkout::new(&self.pool, self.statements()).await
     }
 
     /// Runs queries that change nothing.
