@@ -1,6 +1,7 @@
--- Each statement can be run again: MariaDB and MySQL commit every one of them by itself.
+-- MariaDB and MySQL commit each of these statements separately, so each one must be safe to run again.
 
--- One row per (consumer, message) whose effect is committed: the dedup key, written by the claim.
+-- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `answer` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     message_id     VARBINARY(255) NOT NULL CHECK (message_id <> ''),
     consumer_name  VARBINARY(255) NOT NULL CHECK (consumer_name <> ''),
@@ -9,11 +10,12 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     correlation_id TEXT,
     payload_hash   VARBINARY(33),
     claim_nonce    BIGINT UNSIGNED,
+    answer         LONGBLOB,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_processed_messages_received_at (received_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- One row per message that failed for good. Removed by a person only.
+-- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     entry_key       VARBINARY(64) NOT NULL UNIQUE,
@@ -35,8 +37,8 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     KEY inbox_dead_letters_open (message_id(255), consumer_name, replayed_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- One row per (consumer, message) with at least one counted failure; removed by success. Its starts are those that
--- nobody saw end.
+-- Failed attempts per (consumer, message). The row is deleted when the message succeeds.
+-- `starts` counts attempts that began and never reported a result, which is how crashes are detected.
 CREATE TABLE IF NOT EXISTS inbox_attempts (
     message_id      VARBINARY(255) NOT NULL,
     consumer_name   VARBINARY(255) NOT NULL,
@@ -45,6 +47,135 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     last_failure    TEXT NOT NULL,
     starts          INT NOT NULL DEFAULT 0,
+    is_wakeable     INT NOT NULL DEFAULT 0,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_attempts_last_failed_at (last_failed_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- Stored, parked and replayed messages, one row per (consumer, message). An empty consumer name means that the
+-- message is routed by its type. `status` is one of:
+--
+--   waiting     behind an earlier message with the same consumer and ordering key
+--   pending     can be leased from next_attempt_at on
+--   processing  leased until next_attempt_at
+--   done        processed, and kept for replays
+--   dead        dead-lettered
+--   stopped     dead-lettered, and blocks its ordering key
+CREATE TABLE IF NOT EXISTS inbox_messages (
+    id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    consumer_name   VARBINARY(255) NOT NULL,
+    message_id      VARBINARY(255) NOT NULL,
+    source          TEXT NOT NULL,
+    status          VARCHAR(16) NOT NULL DEFAULT 'pending'
+                    CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
+    headers         LONGTEXT NOT NULL,
+    payload         LONGBLOB NOT NULL,
+    stored_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    next_attempt_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    claimed_at      DATETIME(6),
+    claimed_by      TEXT,
+    claim_token     VARCHAR(255),
+    ordering_key    VARBINARY(255),
+    message_type    TEXT,
+    received_at     DATETIME(6),
+    not_before      DATETIME(6),
+    done_at         DATETIME(6),
+    lost_leases     INT NOT NULL DEFAULT 0,
+    UNIQUE (message_id, consumer_name),
+    KEY inbox_messages_due (status, consumer_name, next_attempt_at),
+    KEY inbox_messages_claimed (status, claimed_at),
+    KEY inbox_messages_order (ordering_key, consumer_name, status, id),
+    KEY inbox_messages_done_at (done_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- Named locks. A transaction takes one by locking its row.
+CREATE TABLE IF NOT EXISTS inbox_locks (
+    name VARBINARY(255) NOT NULL PRIMARY KEY
+) ENGINE = InnoDB;
+
+-- One row per replay of stored messages. An interrupted replay continues after `last_row`.
+-- These rows are never purged. Deleting one makes its replay id available again.
+CREATE TABLE IF NOT EXISTS inbox_replays (
+    replay_id      VARBINARY(255) NOT NULL,
+    messages_table VARBINARY(255) NOT NULL,
+    replayed_by    TEXT NOT NULL,
+    reason         TEXT NOT NULL,
+    selection      LONGTEXT NOT NULL,
+    messages       BIGINT NOT NULL,
+    last_row       BIGINT NOT NULL,
+    started_at     DATETIME(6) NOT NULL,
+    finished_at    DATETIME(6),
+    PRIMARY KEY (replay_id, messages_table)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
+--
+--   pending  not tried yet
+--   delayed  scheduled by the publisher for next_attempt_at
+--   waiting  for a retry, or behind an earlier row with the same held_key
+--   dead     failed permanently; stays until an operator retries or discards it
+--   sent     confirmed by the broker, and kept until the purge
+CREATE TABLE IF NOT EXISTS inbox_outbox (
+    id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    message_id       VARBINARY(255) NOT NULL,
+    destination      TEXT NOT NULL,
+    ordering_key     VARBINARY(255),
+    headers          LONGTEXT NOT NULL,
+    payload          LONGBLOB NOT NULL,
+    created_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    status           VARCHAR(16) NOT NULL,
+    held_key         VARBINARY(255),
+    next_attempt_at  DATETIME(6),
+    attempts         INT NOT NULL DEFAULT 0,
+    failure          TEXT,
+    unroutable_since DATETIME(6),
+    sent_at          DATETIME(6),
+    KEY inbox_outbox_unsent (status, id),
+    KEY inbox_outbox_held (held_key, id),
+    KEY inbox_outbox_due (next_attempt_at),
+    KEY inbox_outbox_sent_at (sent_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- Results of external calls, one row per step of a (consumer, message). A row without an `answer` is the lease of
+-- the process that is making the call.
+CREATE TABLE IF NOT EXISTS inbox_steps (
+    message_id    VARBINARY(255) NOT NULL,
+    consumer_name VARBINARY(255) NOT NULL,
+    step          VARBINARY(255) NOT NULL,
+    signature     TEXT,
+    answer        LONGBLOB,
+    payload_hash  VARBINARY(33),
+    leased_by     VARCHAR(32) NOT NULL,
+    leased_until  DATETIME(6) NOT NULL,
+    written_at    DATETIME(6) NOT NULL,
+    PRIMARY KEY (message_id, consumer_name, step),
+    KEY inbox_steps_written_at (written_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- JSON documents for operators. `kind` is one of:
+--
+--   process    the counters and health of one process for one minute
+--   retention  how long the rows of a consumer are kept
+--   survey     the latest table statistics; the next are due at expires_at
+--   act        a change made through the CLI or the dashboard
+CREATE TABLE IF NOT EXISTS inbox_reports (
+    kind       VARBINARY(32) NOT NULL,
+    name       VARBINARY(255) NOT NULL,
+    report     LONGTEXT NOT NULL,
+    written_at DATETIME(6) NOT NULL,
+    expires_at DATETIME(6) NOT NULL,
+    PRIMARY KEY (kind, name)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- Messages that a consumer skipped while one of its subscriptions was new.
+CREATE TABLE IF NOT EXISTS inbox_passed_over (
+    id            BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    consumer_name VARBINARY(255) NOT NULL,
+    kept_for      LONGTEXT NOT NULL,
+    source        TEXT NOT NULL,
+    message_type  TEXT,
+    headers       LONGTEXT NOT NULL,
+    payload       LONGBLOB NOT NULL,
+    kept_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    KEY inbox_passed_over_kept_at (kept_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

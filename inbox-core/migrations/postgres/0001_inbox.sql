@@ -1,4 +1,5 @@
--- One row per (consumer, message) whose effect is committed: the dedup key, written by the claim.
+-- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `answer` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE inbox_processed_messages (
     message_id     text COLLATE "C" NOT NULL CHECK (message_id <> ''),
     consumer_name  text COLLATE "C" NOT NULL CHECK (consumer_name <> ''),
@@ -6,11 +7,12 @@ CREATE TABLE inbox_processed_messages (
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
+    answer         bytea,
     PRIMARY KEY (message_id, consumer_name)
 );
 CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (received_at);
 
--- One row per message that failed for good. Removed by a person only.
+-- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
 CREATE TABLE inbox_dead_letters (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     entry_key       bytea NOT NULL UNIQUE,
@@ -26,11 +28,14 @@ CREATE TABLE inbox_dead_letters (
     payload         bytea NOT NULL,
     first_failed_at timestamptz NOT NULL DEFAULT now(),
     last_failed_at  timestamptz NOT NULL DEFAULT now(),
-    replayed_at     timestamptz
+    replayed_at     timestamptz,
+    replays         integer NOT NULL DEFAULT 0,
+    replayed_by     text
 );
 CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (message_id, consumer_name) WHERE replayed_at IS NULL;
 
--- One row per (consumer, message) with at least one counted failure; removed by success.
+-- Failed attempts per (consumer, message). The row is deleted when the message succeeds.
+-- `starts` counts attempts that began and never reported a result, which is how crashes are detected.
 CREATE TABLE inbox_attempts (
     message_id      text COLLATE "C" NOT NULL,
     consumer_name   text COLLATE "C" NOT NULL,
@@ -38,5 +43,140 @@ CREATE TABLE inbox_attempts (
     first_failed_at timestamptz NOT NULL DEFAULT now(),
     last_failed_at  timestamptz NOT NULL DEFAULT now(),
     last_failure    text NOT NULL,
+    starts          integer NOT NULL DEFAULT 0,
+    is_wakeable     integer NOT NULL DEFAULT 0,
     PRIMARY KEY (message_id, consumer_name)
 );
+CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (last_failed_at);
+
+-- Stored, parked and replayed messages, one row per (consumer, message). An empty consumer name means that the
+-- message is routed by its type. `status` is one of:
+--
+--   waiting     behind an earlier message with the same consumer and ordering key
+--   pending     can be leased from next_attempt_at on
+--   processing  leased until next_attempt_at
+--   done        processed, and kept for replays
+--   dead        dead-lettered
+--   stopped     dead-lettered, and blocks its ordering key
+--
+-- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
+-- Autovacuum runs early, because each lease scans the dead index entries that earlier leases left.
+CREATE TABLE inbox_messages (
+    id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer_name   text COLLATE "C" NOT NULL,
+    message_id      text COLLATE "C" NOT NULL,
+    source          text NOT NULL,
+    status          text COLLATE "C" NOT NULL DEFAULT 'pending',
+    headers         text NOT NULL,
+    payload         bytea NOT NULL,
+    stored_at       timestamptz NOT NULL DEFAULT now(),
+    next_attempt_at timestamptz NOT NULL DEFAULT now(),
+    claimed_at      timestamptz,
+    claimed_by      text,
+    claim_token     text,
+    ordering_key    text COLLATE "C",
+    message_type    text,
+    received_at     timestamptz,
+    not_before      timestamptz,
+    done_at         timestamptz,
+    lost_leases     integer NOT NULL DEFAULT 0,
+    UNIQUE (message_id, consumer_name)
+) WITH (autovacuum_vacuum_scale_factor = 0.02);
+CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, next_attempt_at, id) WHERE status = 'pending';
+CREATE INDEX inbox_messages_claimed ON inbox_messages (claimed_at) WHERE claimed_at IS NOT NULL;
+CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key, status, id)
+    WHERE ordering_key IS NOT NULL AND status >= 'pending';
+CREATE INDEX inbox_messages_done_at ON inbox_messages (done_at) WHERE done_at IS NOT NULL;
+CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
+
+-- Named locks. A transaction takes one by locking its row.
+CREATE TABLE inbox_locks (
+    name text COLLATE "C" NOT NULL PRIMARY KEY
+);
+
+-- One row per replay of stored messages. An interrupted replay continues after `last_row`.
+-- These rows are never purged. Deleting one makes its replay id available again.
+CREATE TABLE inbox_replays (
+    replay_id      text COLLATE "C" NOT NULL,
+    messages_table text COLLATE "C" NOT NULL,
+    replayed_by    text NOT NULL,
+    reason         text NOT NULL,
+    selection      text NOT NULL,
+    messages       bigint NOT NULL,
+    last_row       bigint NOT NULL,
+    started_at     timestamptz NOT NULL,
+    finished_at    timestamptz,
+    PRIMARY KEY (replay_id, messages_table)
+);
+
+-- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
+--
+--   pending  not tried yet
+--   delayed  scheduled by the publisher for next_attempt_at
+--   waiting  for a retry, or behind an earlier row with the same held_key
+--   dead     failed permanently; stays until an operator retries or discards it
+--   sent     confirmed by the broker, and kept until the purge
+CREATE TABLE inbox_outbox (
+    id               bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    message_id       text COLLATE "C" NOT NULL,
+    destination      text NOT NULL,
+    ordering_key     text COLLATE "C",
+    headers          text NOT NULL,
+    payload          bytea NOT NULL,
+    created_at       timestamptz NOT NULL DEFAULT now(),
+    status           text COLLATE "C" NOT NULL,
+    held_key         text COLLATE "C",
+    next_attempt_at  timestamptz,
+    attempts         integer NOT NULL DEFAULT 0,
+    failure          text,
+    unroutable_since timestamptz,
+    sent_at          timestamptz
+) WITH (autovacuum_vacuum_scale_factor = 0.02);
+CREATE INDEX inbox_outbox_unsent ON inbox_outbox (status, id) WHERE status <> 'sent';
+CREATE INDEX inbox_outbox_held ON inbox_outbox (held_key, id) WHERE held_key IS NOT NULL;
+CREATE INDEX inbox_outbox_due ON inbox_outbox (next_attempt_at) WHERE next_attempt_at IS NOT NULL;
+CREATE INDEX inbox_outbox_sent_at ON inbox_outbox (sent_at) WHERE sent_at IS NOT NULL;
+
+-- Results of external calls, one row per step of a (consumer, message). A row without an `answer` is the lease of
+-- the process that is making the call.
+CREATE TABLE inbox_steps (
+    message_id    text COLLATE "C" NOT NULL,
+    consumer_name text COLLATE "C" NOT NULL,
+    step          text COLLATE "C" NOT NULL,
+    signature     text,
+    answer        bytea,
+    payload_hash  bytea,
+    leased_by     text NOT NULL,
+    leased_until  timestamptz NOT NULL,
+    written_at    timestamptz NOT NULL,
+    PRIMARY KEY (message_id, consumer_name, step)
+);
+CREATE INDEX inbox_steps_written_at ON inbox_steps (written_at);
+
+-- JSON documents for operators. `kind` is one of:
+--
+--   process    the counters and health of one process for one minute
+--   retention  how long the rows of a consumer are kept
+--   survey     the latest table statistics; the next are due at expires_at
+--   act        a change made through the CLI or the dashboard
+CREATE TABLE inbox_reports (
+    kind       text COLLATE "C" NOT NULL,
+    name       text COLLATE "C" NOT NULL,
+    report     text NOT NULL,
+    written_at timestamptz NOT NULL,
+    expires_at timestamptz NOT NULL,
+    PRIMARY KEY (kind, name)
+);
+
+-- Messages that a consumer skipped while one of its subscriptions was new.
+CREATE TABLE inbox_passed_over (
+    id            bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer_name text COLLATE "C" NOT NULL,
+    kept_for      text NOT NULL,
+    source        text NOT NULL,
+    message_type  text,
+    headers       text NOT NULL,
+    payload       bytea NOT NULL,
+    kept_at       timestamptz NOT NULL DEFAULT now()
+);
+CREATE INDEX inbox_passed_over_kept_at ON inbox_passed_over (kept_at);

@@ -7,18 +7,7 @@ use super::dialect::{Dialect, as_configured};
 use crate::tables::Tables;
 
 /// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 10] = [
-    "inbox",
-    "messages",
-    "waking",
-    "stored",
-    "replays",
-    "answers",
-    "outbox",
-    "steps",
-    "reports",
-    "passed_over",
-];
+const MIGRATIONS: [&str; 1] = ["inbox"];
 
 /// The SQL files of one database.
 pub(super) type Files = [&'static str; MIGRATIONS.len()];

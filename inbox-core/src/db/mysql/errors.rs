@@ -4,7 +4,6 @@ use sqlx::mysql::MySqlDatabaseError;
 
 use crate::db::errors::{ErrorClass, classify_driver_error};
 
-pub(super) const ER_DUP_FIELDNAME: u16 = 1060;
 pub(super) const ER_DUP_ENTRY: u16 = 1062;
 const ER_LOCK_WAIT_TIMEOUT: u16 = 1205;
 const ER_LOCK_DEADLOCK: u16 = 1213;

@@ -4,25 +4,13 @@ use sqlx::migrate::MigrateError;
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::lock_name;
-use super::errors::{ER_DUP_FIELDNAME, number};
 use super::inspect::resolve_database;
 use crate::db::dialect::Dialect as _;
 use crate::db::driver::{Query, run};
 use crate::db::migrate::{Files, MigrationError, migrator};
 use crate::tables::Tables;
 
-pub(super) const FILES: Files = [
-    include_str!("../../../migrations/mysql/0001_inbox.sql"),
-    include_str!("../../../migrations/mysql/0002_messages.sql"),
-    include_str!("../../../migrations/mysql/0003_waking.sql"),
-    include_str!("../../../migrations/mysql/0004_stored.sql"),
-    include_str!("../../../migrations/mysql/0005_replays.sql"),
-    include_str!("../../../migrations/mysql/0006_answers.sql"),
-    include_str!("../../../migrations/mysql/0007_outbox.sql"),
-    include_str!("../../../migrations/mysql/0008_steps.sql"),
-    include_str!("../../../migrations/mysql/0009_reports.sql"),
-    include_str!("../../../migrations/mysql/0010_passed_over.sql"),
-];
+pub(super) const FILES: Files = [include_str!("../../../migrations/mysql/0001_inbox.sql")];
 
 /// How many seconds a migration waits for another one.
 const WAIT: u64 = 60;
@@ -67,19 +55,5 @@ async fn migrate_locked(
     }
     let mut migrator = migrator::<MySql>(FILES, tables);
     migrator.set_locking(false);
-    loop {
-        match migrator.run_direct(None, &mut *conn, false).await {
-            // MySQL has no ADD COLUMN IF NOT EXISTS. Such a statement ends its migration, so that was done.
-            Err(MigrateError::ExecuteMigration(error, version))
-                if number(&error) == Some(ER_DUP_FIELDNAME) =>
-            {
-                run::<MySql>(
-                    conn,
-                    format!("UPDATE {ledger} SET success = TRUE WHERE version = {version}"),
-                )
-                .await?;
-            }
-            migrated => return Ok(migrated?),
-        }
-    }
+    Ok(migrator.run_direct(None, conn, false).await?)
 }

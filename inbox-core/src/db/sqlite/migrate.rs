@@ -5,18 +5,7 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use crate::db::migrate::{Files, MigrationError, migrator};
 use crate::tables::Tables;
 
-pub(super) const FILES: Files = [
-    include_str!("../../../migrations/sqlite/0001_inbox.sql"),
-    include_str!("../../../migrations/sqlite/0002_messages.sql"),
-    include_str!("../../../migrations/sqlite/0003_waking.sql"),
-    include_str!("../../../migrations/sqlite/0004_stored.sql"),
-    include_str!("../../../migrations/sqlite/0005_replays.sql"),
-    include_str!("../../../migrations/sqlite/0006_answers.sql"),
-    include_str!("../../../migrations/sqlite/0007_outbox.sql"),
-    include_str!("../../../migrations/sqlite/0008_steps.sql"),
-    include_str!("../../../migrations/sqlite/0009_reports.sql"),
-    include_str!("../../../migrations/sqlite/0010_passed_over.sql"),
-];
+pub(super) const FILES: Files = [include_str!("../../../migrations/sqlite/0001_inbox.sql")];
 
 pub(super) async fn migrate(
     conn: &mut SqliteConnection,

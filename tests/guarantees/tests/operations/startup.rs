@@ -352,7 +352,7 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 10);
+            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 1);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -377,7 +377,7 @@ on_each_database! {
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 110);
+        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 101);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
     }
 
@@ -630,14 +630,14 @@ mod mysql_only {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_that_was_cut_off_is_run_again() {
         let sandbox = MySql::fresh(5).await;
-        let cut_off = "DROP TABLE inbox_messages; UPDATE _inbox_migrations SET success = FALSE WHERE version >= 2";
+        let cut_off = "DROP TABLE inbox_messages; UPDATE _inbox_migrations SET success = FALSE";
         let at_their_ends = "UPDATE _inbox_migrations SET success = FALSE";
         for sql in [cut_off, at_their_ends] {
             MySql::run(&sandbox.pool, sql).await;
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations WHERE success";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 10);
+        assert_eq!(MySql::number(&sandbox.pool, done).await, 1);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
     }

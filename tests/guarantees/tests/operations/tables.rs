@@ -64,7 +64,7 @@ on_each_database! {
         assert_eq!(count(tables.attempts_name()).await, 2);
         assert_eq!(count(tables.messages_name()).await, 0);
         assert_eq!(count(tables.replays_name()).await, 0);
-        assert_eq!(count(tables.migrations_name()).await, 10);
+        assert_eq!(count(tables.migrations_name()).await, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use inbox_guarantees::{
     DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
-    environment, eventually, on_each_database, order, unique,
+    environment, on_each_database, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
@@ -166,20 +166,13 @@ impl ByHand for Sqlite {
     ];
 }
 
-/// The first `count` migrations of a database on one line, with single spaces.
-fn published(folder: &str, count: usize) -> String {
-    let folder = format!(
-        "{}/../../inbox-core/migrations/{folder}",
+/// Returns the migration of a database on one line, with single spaces.
+fn published(folder: &str) -> String {
+    let file = format!(
+        "{}/../../inbox-core/migrations/{folder}/0001_inbox.sql",
         env!("CARGO_MANIFEST_DIR")
     );
-    let files = std::fs::read_dir(folder).unwrap();
-    let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
-    files.sort();
-    files.truncate(count);
-    let sql: String = files
-        .iter()
-        .map(|file| std::fs::read_to_string(file).unwrap())
-        .collect();
+    let sql = std::fs::read_to_string(file).unwrap();
     let lines = sql.lines().filter(|line| !line.starts_with("--"));
     let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
     // Such a table could not be without its key.
@@ -187,7 +180,7 @@ fn published(folder: &str, count: usize) -> String {
 }
 
 async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
-    let mut sql = published(Db::FOLDER, usize::MAX);
+    let mut sql = published(Db::FOLDER);
     for change in changes {
         match change {
             Edit(from, to) => {
@@ -240,33 +233,6 @@ on_each_database! {
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn messages_that_were_parked_before_stored_mode_survive_the_upgrade() {
-        let sandbox = Db::fresh(8).await;
-        let downgrade = format!(
-            "DELETE FROM _inbox_migrations WHERE version > 3; ALTER TABLE _inbox_migrations RENAME TO kept;
-             {DROP_INBOX_TABLES} {} ALTER TABLE kept RENAME TO _inbox_migrations",
-            published(Db::FOLDER, 3)
-        );
-        Db::run(&sandbox.pool, &downgrade).await;
-        for (status, claimed_at) in [("pending", "NULL"), ("processing", &Db::in_seconds(-3600)), ("done", "NULL")] {
-            let order = order(status);
-            let (headers, payload) = (order.to_document(), str::from_utf8(&order.payload).unwrap());
-            let insert = format!(
-                "INSERT INTO inbox_messages (message_id, consumer_name, source, status, headers, payload, claimed_at)
-                 VALUES ('{status}', 'billing', 'orders', '{status}', '{headers}', '{payload}', {claimed_at})"
-            );
-            Db::run(&sandbox.pool, &insert).await;
-        }
-        inbox_runtime::migrate(&sandbox.pool).await.unwrap();
-        let unchanged = "SELECT count(*) FROM inbox_messages WHERE status = message_id";
-        assert_eq!(Db::number(&sandbox.pool, unchanged).await, 3);
-        let running = Running::start(build(&sandbox.pool, &MemoryBroker::new()).await.unwrap());
-        eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
-        running.stop().await;
-        sandbox.assert_stored_exactly(["pending", "processing"].map(String::from)).await;
     }
 
     #[tokio::test]
