@@ -32,8 +32,9 @@ mod tables;
 mod tx;
 
 pub use broker::{
-    Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, Peer, PublishError, Publisher,
-    Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Peer,
+    PublishError, Publisher, Reply, Reservation, Settle, SettleError, SettleToken, Source,
+    SourceError,
 };
 pub use db::{
     Aggregate, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Counted, DeadLetterStore, Dialect,
@@ -68,15 +69,15 @@ pub use handler::{
     StateMap, StateRequirement, Steps, StepsTx,
 };
 pub use message::{
-    Answer, CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom,
-    IdProblem, IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime,
-    MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, UnreadablePayload,
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom, IdProblem,
+    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime, MAX_ID_BYTES,
+    MessageId, NotBefore, OrderBy, PayloadHash, Response, UnreadablePayload,
     broker_side_identifier,
 };
 pub use outgoing::CAUSATION_ID;
 #[doc(hidden)]
 pub use publish::application_writes;
-pub use publish::{LONGEST_DESTINATION, Publish, Publishing};
+pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
 pub use session::{Layout, Session};
 pub use tables::{InvalidTableNames, Tables};
 pub use tx::{Savepoint, Tx};

@@ -22,7 +22,7 @@ use crate::tables::Tables;
 use crate::tx::Tx;
 
 /// The most bytes of a destination in the outbox.
-pub const LONGEST_DESTINATION: usize = 1000;
+pub const MAX_DESTINATION_BYTES: usize = 1000;
 const LONGEST_DELAY: Duration = Duration::from_hours(36_525 * 24);
 
 impl<Db: InboxDatabase> Tx<Db> {
@@ -210,10 +210,10 @@ impl<'t, Db: InboxDatabase> Publishing<'t, Db> {
 
     fn check(&self) -> Result<(), PublishError> {
         let (destination, bytes) = (&self.destination, self.envelope.payload.len());
-        let reason = if !(1..=LONGEST_DESTINATION).contains(&destination.len())
+        let reason = if !(1..=MAX_DESTINATION_BYTES).contains(&destination.len())
             || destination.contains('\0')
         {
-            format!("a destination has 1 to {LONGEST_DESTINATION} bytes, and no U+0000")
+            format!("a destination has 1 to {MAX_DESTINATION_BYTES} bytes, and no U+0000")
         } else if self.delay > LONGEST_DELAY {
             format!("its delay of {:?} is more than 100 years", self.delay)
         } else if bytes as u64 > self.target.largest_payload {

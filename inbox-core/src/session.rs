@@ -18,7 +18,7 @@ use crate::db::{
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
 use crate::fault::StatementFault;
-use crate::message::{Answer, Envelope, Headers, MessageId};
+use crate::message::{Envelope, Headers, MessageId, Response};
 use crate::outgoing::{Cause, Target};
 use crate::tx::{OnDrop, Tx};
 
@@ -198,7 +198,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// The answer that is remembered with a claim; an error if there is no such claim.
-    pub async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Answer>> {
+    pub async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
         answer::recall::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 

@@ -14,7 +14,7 @@ use crate::admin::stored::{Progress, Rehearsal};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, keep_watch};
-use crate::process::{Review, hand_back, rehearse, run_store, run_worker};
+use crate::process::{Review, nack, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
 
@@ -181,11 +181,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
             };
             tokio::select! {
                 biased;
-                jobs = unstarted => handed_back += hand_back(jobs, None).await,
+                jobs = unstarted => handed_back += nack(jobs, None).await,
                 cut_off = &mut ending => break cut_off,
             }
         };
-        handed_back += hand_back(cx.queue.try_drain(), None).await;
+        handed_back += nack(cx.queue.try_drain(), None).await;
         Stopped {
             handed_back,
             cut_off,

@@ -135,8 +135,8 @@ pub use signal::shutdown_signal;
 pub use inbox_core::__private;
 #[doc(inline)]
 pub use inbox_core::{
-    Answer, Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey,
-    InboxDatabase, MessageId, MigrationError, Publish, State, Steps, Tables, Tx,
+    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, InboxDatabase,
+    MessageId, MigrationError, Publish, Response, State, Steps, Tables, Tx,
 };
 
 /// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and prove it with
@@ -144,8 +144,8 @@ pub use inbox_core::{
 pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::{
-        Assignment, Capabilities, Deliveries, Delivery, Learned, Needs, Peer, Reply, Reservation,
-        Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+        Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+        Peer, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
     };
 }
 

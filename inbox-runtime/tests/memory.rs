@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Delivery, SettleError, SettleToken, Source, Verdict,
+    Assignment, Capabilities, Delivery, Disposition, SettleError, SettleToken, Source,
 };
 use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker, MemorySource, Publisher};
 use inbox_runtime::testing::Patience;
 use tokio::time::{Instant, timeout};
 
 const QUEUE: &str = "orders";
-const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+const NACK: Disposition = Disposition::Nack { delay: None };
 
 fn message(id: &str) -> Envelope {
     Envelope::new(format!("payload of {id}")).id(id)
@@ -53,7 +53,7 @@ async fn nothing_comes(assignment: &mut Assignment) -> bool {
 async fn settle(
     assignment: &Assignment,
     token: SettleToken,
-    verdict: Verdict,
+    verdict: Disposition,
 ) -> Result<(), SettleError> {
     assignment
         .settle
@@ -74,7 +74,7 @@ async fn a_message_is_gone_once_it_is_acked() {
     assert_eq!(delivery.envelope, message("a"));
     assert!(!delivery.redelivered);
     assert_eq!(delivery.earlier_deliveries, Some(0));
-    settle(&assignment, delivery.token, Verdict::Ack)
+    settle(&assignment, delivery.token, Disposition::Ack)
         .await
         .unwrap();
     broker.until_idle().await;
@@ -90,7 +90,7 @@ async fn a_message_is_gone_once_it_is_acked() {
             log[0].verdict,
             log[0].effect,
         ),
-        (1, QUEUE, Some("a"), 1, Verdict::Ack, Effect::Done)
+        (1, QUEUE, Some("a"), 1, Disposition::Ack, Effect::Done)
     );
 }
 
@@ -113,7 +113,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
     let first = next(&mut assignment).await;
     let _second = next(&mut assignment).await;
     assert!(nothing_comes(&mut assignment).await);
-    settle(&assignment, first.token, Verdict::Ack)
+    settle(&assignment, first.token, Disposition::Ack)
         .await
         .unwrap();
     assert_eq!(id(&next(&mut assignment).await), "c");
@@ -128,7 +128,7 @@ async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
     let mut assignment = open(&broker.queue(QUEUE), 3).await;
     let first = next(&mut assignment).await;
     let second = next(&mut assignment).await;
-    settle(&assignment, first.token, Verdict::Ack)
+    settle(&assignment, first.token, Disposition::Ack)
         .await
         .unwrap();
     drop(assignment);
@@ -140,7 +140,7 @@ async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
     assert!(!next(&mut assignment).await.redelivered);
     // A token of the earlier assignment settles nothing here, although this one knows its delivery number.
     assert!(matches!(
-        settle(&assignment, second.token, Verdict::Ack).await,
+        settle(&assignment, second.token, Disposition::Ack).await,
         Err(SettleError::Failed(_))
     ));
     assert_eq!(broker.settled()[1].effect, Effect::Foreign);
@@ -163,12 +163,12 @@ async fn a_hand_back_waits_for_its_delay() {
     let started = Instant::now();
     let delivery = next(&mut assignment).await;
     let delay = Some(Duration::from_secs(30));
-    settle(&assignment, delivery.token, Verdict::HandBack { delay })
+    settle(&assignment, delivery.token, Disposition::Nack { delay })
         .await
         .unwrap();
     let other = next(&mut assignment).await;
     assert_eq!(id(&other), "b");
-    settle(&assignment, other.token, Verdict::Ack)
+    settle(&assignment, other.token, Disposition::Ack)
         .await
         .unwrap();
     assert_eq!(broker.queue_state(QUEUE).delayed, 1);
@@ -181,12 +181,12 @@ async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
     let broker = broker_with(&["a"]);
     let source = broker
         .queue(QUEUE)
-        .behave_as(Capabilities::new().longest_delay(Duration::from_secs(5)));
+        .behave_as(Capabilities::new().max_delay(Duration::from_secs(5)));
     let mut assignment = open(&source, 1).await;
     let started = Instant::now();
     let delivery = next(&mut assignment).await;
     let delay = Some(Duration::from_secs(30));
-    settle(&assignment, delivery.token, Verdict::HandBack { delay })
+    settle(&assignment, delivery.token, Disposition::Nack { delay })
         .await
         .unwrap();
     next(&mut assignment).await;
@@ -200,11 +200,11 @@ async fn a_broker_without_delays_redelivers_at_once() {
         .queue(QUEUE)
         .behave_as(Capabilities::new())
         .uncounted();
-    assert!(source.capabilities().counts_hand_backs);
+    assert!(source.capabilities().counts_nacks);
     let mut assignment = open(&source, 1).await;
     let delivery = next(&mut assignment).await;
     let delay = Some(Duration::from_secs(30));
-    settle(&assignment, delivery.token, Verdict::HandBack { delay })
+    settle(&assignment, delivery.token, Disposition::Nack { delay })
         .await
         .unwrap();
     let again = next(&mut assignment).await;
@@ -226,10 +226,10 @@ async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
     assert_eq!(started.elapsed().as_secs(), 10);
     assert!(again.redelivered);
     assert!(matches!(
-        settle(&assignment, late.token, Verdict::Ack).await,
+        settle(&assignment, late.token, Disposition::Ack).await,
         Err(SettleError::Gone)
     ));
-    settle(&assignment, again.token, Verdict::Ack)
+    settle(&assignment, again.token, Disposition::Ack)
         .await
         .unwrap();
     broker.until_idle().await;
@@ -242,13 +242,13 @@ async fn a_lost_ack_brings_the_message_again() {
         broker.lose_ack(QUEUE, "a", 2, how);
         let mut assignment = open(&broker.queue(QUEUE), 1).await;
         let first = next(&mut assignment).await;
-        settle(&assignment, first.token, HAND_BACK).await.unwrap();
+        settle(&assignment, first.token, NACK).await.unwrap();
         let second = next(&mut assignment).await;
-        let answer = settle(&assignment, second.token, Verdict::Ack).await;
+        let answer = settle(&assignment, second.token, Disposition::Ack).await;
         assert_eq!(answer.is_ok(), how == LostAck::Silently);
         let third = next(&mut assignment).await;
         assert_eq!(third.earlier_deliveries, Some(2));
-        settle(&assignment, third.token, Verdict::Ack)
+        settle(&assignment, third.token, Disposition::Ack)
             .await
             .unwrap();
         broker.until_idle().await;
@@ -271,7 +271,7 @@ async fn a_connection_that_breaks_during_an_ack_gives_back_everything() {
     let second = next(&mut assignment).await;
     for token in [first.token, second.token] {
         assert!(matches!(
-            settle(&assignment, token, Verdict::Ack).await,
+            settle(&assignment, token, Disposition::Ack).await,
             Err(SettleError::Gone)
         ));
     }
@@ -293,7 +293,7 @@ async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
         let delivery = next(&mut assignment).await;
         assert_eq!(id(&delivery), "a");
         assert!(!delivery.redelivered);
-        tokens.push((delivery.token, Verdict::Ack));
+        tokens.push((delivery.token, Disposition::Ack));
     }
     let answers = assignment.settle.settle(tokens).await;
     assert!(answers.iter().all(Result::is_ok));
@@ -301,7 +301,7 @@ async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
         let delivery = next(&mut assignment).await;
         assert_eq!(id(&delivery), "b");
         assert_eq!(delivery.earlier_deliveries, Some(earlier));
-        settle(&assignment, delivery.token, Verdict::Ack)
+        settle(&assignment, delivery.token, Disposition::Ack)
             .await
             .unwrap();
     }
@@ -350,7 +350,7 @@ async fn a_broken_connection_ends_the_assignment_and_voids_its_tokens() {
     let error = assignment.deliveries.next().await.unwrap_err().to_string();
     assert!(error.contains("`orders`"), "{error}");
     assert!(matches!(
-        settle(&assignment, delivery.token, Verdict::Ack).await,
+        settle(&assignment, delivery.token, Disposition::Ack).await,
         Err(SettleError::Gone)
     ));
     assert_eq!(id(&next(&mut other).await), "z");
@@ -377,7 +377,7 @@ async fn a_stopped_assignment_still_settles_what_it_took() {
     let delivery = next(&mut assignment).await;
     assignment.deliveries.stop().await;
     assert!(assignment.deliveries.next().await.unwrap().is_none());
-    settle(&assignment, delivery.token, Verdict::Ack)
+    settle(&assignment, delivery.token, Disposition::Ack)
         .await
         .unwrap();
     assert_eq!(broker.queue_state(QUEUE).ready, 1);
@@ -390,11 +390,11 @@ async fn settling_a_delivery_twice_is_seen() {
     let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let delivery = next(&mut assignment).await;
     let forged = SettleToken::new(delivery.token.number());
-    settle(&assignment, delivery.token, Verdict::Ack)
+    settle(&assignment, delivery.token, Disposition::Ack)
         .await
         .unwrap();
     assert!(matches!(
-        settle(&assignment, forged, Verdict::Ack).await,
+        settle(&assignment, forged, Disposition::Ack).await,
         Err(SettleError::Failed(_))
     ));
     assert_eq!(broker.settled()[1].effect, Effect::Twice);
@@ -408,9 +408,7 @@ async fn a_limit_drops_what_comes_back_too_often() {
     let mut assignment = open(&broker.queue(QUEUE), 1).await;
     for _ in 0..3 {
         let delivery = next(&mut assignment).await;
-        settle(&assignment, delivery.token, HAND_BACK)
-            .await
-            .unwrap();
+        settle(&assignment, delivery.token, NACK).await.unwrap();
     }
     broker.until_idle().await;
     assert_eq!(broker.dropped(QUEUE), [message("a")]);

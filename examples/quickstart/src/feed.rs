@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use inbox_runtime::Envelope;
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker};
 
 use crate::QUEUE;
@@ -122,7 +122,7 @@ impl Troubles {
             .broker
             .settled()
             .iter()
-            .filter(|settled| settled.verdict == Verdict::Ack && settled.effect == Effect::Done)
+            .filter(|settled| settled.verdict == Disposition::Ack && settled.effect == Effect::Done)
             // The last delivery of a copy, the one that is acked for good, carries their number.
             .map(|settled| u64::from(settled.delivery))
             .sum();

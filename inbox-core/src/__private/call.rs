@@ -8,10 +8,10 @@ use std::future::{Future, ready};
 use futures_util::FutureExt as _;
 
 use crate::handler::{CallError, DecodeError, ExtractError, HandlerFuture, Incoming};
-use crate::message::Answer;
+use crate::message::Response;
 
 /// What a handler answers to the runtime.
-pub type Called = Result<Option<Answer>, CallError>;
+pub type Called = Result<Option<Response>, CallError>;
 
 macro_rules! begins {
     ($($name:ident, $batch:ident($($extractor:ident: $Extractor:ident),*);)*) => {$(

@@ -14,9 +14,9 @@ pub struct Capabilities {
     /// The longest delay that the broker itself can put before a redelivery; `None`: it has no delays, and
     /// the runtime delays or parks the message instead. Every delay from zero to this one is kept: one that the broker can only
     /// grant in steps is rounded up by the adapter.
-    pub longest_delay: Option<Duration>,
+    pub max_delay: Option<Duration>,
     /// Whether handing a delivery back uses up a counter that makes the broker drop or move the message.
-    pub counts_hand_backs: bool,
+    pub counts_nacks: bool,
     /// How long the broker waits for a settle before it takes the delivery away, whatever the adapter does; `None`: no
     /// limit is known, or the adapter extends it for as long as the delivery is unsettled (see [`lease`](Self::lease)). No
     /// handler may run for longer.
@@ -53,8 +53,8 @@ impl Capabilities {
     pub const fn new() -> Self {
         Self {
             peer: Peer::Broker,
-            longest_delay: None,
-            counts_hand_backs: true,
+            max_delay: None,
+            counts_nacks: true,
             settle_window: None,
             settle_setting: None,
             lease: None,
@@ -76,15 +76,15 @@ impl Capabilities {
 
     /// Sets the longest delay.
     #[must_use]
-    pub const fn longest_delay(mut self, delay: Duration) -> Self {
-        self.longest_delay = Some(delay);
+    pub const fn max_delay(mut self, delay: Duration) -> Self {
+        self.max_delay = Some(delay);
         self
     }
 
     /// Sets whether a hand-back is counted.
     #[must_use]
-    pub const fn counts_hand_backs(mut self, counts: bool) -> Self {
-        self.counts_hand_backs = counts;
+    pub const fn counts_nacks(mut self, counts: bool) -> Self {
+        self.counts_nacks = counts;
         self
     }
 
@@ -161,7 +161,7 @@ impl Default for Capabilities {
 /// What an inbox asks of a source, for settings that have to go with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Needs {
+pub struct ConsumerLimits {
     /// The most deliveries that it has unsettled at a time.
     pub prefetch: NonZeroUsize,
     /// The longest `timeout` of the handlers that listen to the source.
@@ -171,7 +171,7 @@ pub struct Needs {
     pub most_attempts: u32,
 }
 
-impl Needs {
+impl ConsumerLimits {
     /// The needs of handlers that run for up to `longest_timeout`, up to `most_attempts` times.
     #[must_use]
     pub const fn new(
@@ -187,10 +187,10 @@ impl Needs {
     }
 }
 
-/// What a broker answered to [`Source::learn`](crate::Source::learn).
+/// What a broker answered to [`Source::inspect`](crate::Source::inspect).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Learned {
+pub struct BrokerInfo {
     /// What it can do, by its own settings.
     pub capabilities: Capabilities,
     /// Settings of the broker under which messages would be lost, or not be consumed; each finding names the setting, its
@@ -201,7 +201,7 @@ pub struct Learned {
     pub warnings: Vec<String>,
 }
 
-impl Learned {
+impl BrokerInfo {
     /// Nothing wrong.
     #[must_use]
     pub const fn new(capabilities: Capabilities) -> Self {

@@ -8,10 +8,10 @@ mod reservation;
 mod settle;
 mod source;
 
-pub use capabilities::{Capabilities, Learned, Needs};
+pub use capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 pub use delivery::Delivery;
 pub use publisher::{PublishError, Publisher};
 pub use reply::{Peer, Reply};
 pub use reservation::Reservation;
-pub use settle::{Settle, SettleError, SettleToken, Verdict};
+pub use settle::{Disposition, Settle, SettleError, SettleToken};
 pub use source::{Assignment, Deliveries, Source, SourceError};

@@ -1,6 +1,6 @@
 //! Deliveries that are requests: who waits for them, and what they are told.
 
-use crate::message::Answer;
+use crate::message::Response;
 
 /// Who is at the other end of a source. That decides who keeps a message that cannot be processed now.
 ///
@@ -16,7 +16,7 @@ use crate::message::Answer;
 /// | another payload under a known id | duplicate | duplicate | refused |
 ///
 /// "Refused" is a hand-back with a [`Reply`] that says why. Nothing is written for it. A source whose peer waits can
-/// [delay](crate::Capabilities::longest_delay) without limit, and does not count hand-backs.
+/// [delay](crate::Capabilities::max_delay) without limit, and does not count hand-backs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {
@@ -24,7 +24,7 @@ pub enum Peer {
     Broker,
     /// It waits to hear that its message is safe, and may send it again: a webhook.
     Sender,
-    /// It waits for the handler's [`Answer`] and decides by it. So nothing is kept to be run later.
+    /// It waits for the handler's [`Response`] and decides by it. So nothing is kept to be run later.
     Client,
 }
 
@@ -33,7 +33,7 @@ pub enum Peer {
 #[non_exhaustive]
 pub enum Reply {
     /// What the handler answered, now or the first time. The only reply that comes with an ack.
-    Answer(Answer),
+    Response(Response),
     /// The message has no id or no handler, or cannot be decoded. The text says which, and quotes nothing of the payload.
     Invalid(String),
     /// The handler [rejected](crate::HandlerError::reject) it.

@@ -34,7 +34,10 @@ pub trait Settle: Send + Sync {
     /// Settles each delivery by its verdict and answers each, in order; see [many at once](Self#many-at-once).
     ///
     /// An assignment that is gone answers [`SettleError::Gone`]: the broker delivers the message again.
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>>;
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>>;
 
     /// Notes what a [`Peer`](crate::Peer) that waits is to be told. It goes out with the delivery's verdict, which
     /// follows, and not before. Of several, any will do. Never called for a broker.
@@ -52,7 +55,7 @@ pub trait Settle: Send + Sync {
     /// member of the group, or its [client](crate::Peer::Client) waits no longer.
     ///
     /// Asked before the delivery is started. On `true` the runtime neither starts nor settles it.
-    fn is_void(&self, token: &SettleToken) -> bool {
+    fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()
     }
@@ -79,12 +82,12 @@ impl SettleToken {
 /// What becomes of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Verdict {
+pub enum Disposition {
     /// The message is finished: processed, known, or kept as a dead letter.
     Ack,
     /// The broker shall deliver it again, no earlier than after `delay` where it can delay.
-    HandBack {
-        /// At most [`Capabilities::longest_delay`](crate::Capabilities::longest_delay); `None`: at once.
+    Nack {
+        /// At most [`Capabilities::max_delay`](crate::Capabilities::max_delay); `None`: at once.
         delay: Option<Duration>,
     },
 }

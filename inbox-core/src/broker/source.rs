@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::capabilities::{Capabilities, Learned, Needs};
+use super::capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 use super::delivery::Delivery;
 use super::reservation::Reservation;
 use super::settle::Settle;
@@ -23,23 +23,23 @@ use crate::message::IdSource;
 /// An adapter is this trait, [`Deliveries`] and [`Settle`]. It keeps no message and decides nothing about one; it says
 /// what the broker does. `inbox_runtime::testing::conformance` proves it against its real broker.
 ///
-/// **Nothing is lost, nothing is settled early.** Only [`Verdict::Ack`](crate::Verdict::Ack) takes a message from the broker. The adapter
+/// **Nothing is lost, nothing is settled early.** Only [`Disposition::Ack`](crate::Disposition::Ack) takes a message from the broker. The adapter
 /// consumes without any automatic ack, position or commit. What an assignment leaves behind, whether it was dropped,
 /// stopped or lost, comes again: to the next assignment, at the latest when the [lease](Capabilities::lease) of a dead one
 /// is over. A delivery that the client library has buffered and nobody took is left behind like any other.
 ///
 /// **"Not acked" is not "redelivered".** Many brokers deliver nothing again while a connection lives. So the runtime ends
 /// every delivery in an ack, in a hand-back, or keeps it and tries it again from memory. It hands back only
-/// where the broker can delay ([`longest_delay`](Capabilities::longest_delay)), when a
+/// where the broker can delay ([`max_delay`](Capabilities::max_delay)), when a
 /// [`settle_window`](Capabilities::settle_window) is half over, and at a shutdown. Where hand-backs are counted against a
-/// message ([`counts_hand_backs`](Capabilities::counts_hand_backs)), none is made for an outage or for a copy in flight
+/// message ([`counts_nacks`](Capabilities::counts_nacks)), none is made for an outage or for a copy in flight
 /// elsewhere. A hand-back is never a rejection: the inbox keeps the dead letters, so the adapter never tells the broker to
 /// drop or to move a message.
 ///
 /// **A broker's counter proves nothing about the handler.** It also grows when a connection drops. It and the flag
 /// [`redelivered`](Delivery::redelivered) only let the runtime count, before the handler starts, what may have ended a
 /// process; they are never compared with `max_attempts`. A limit of the broker that such redeliveries can reach is among
-/// the problems of [`learn`](Self::learn).
+/// the problems of [`inspect`](Self::inspect).
 ///
 /// **Tokens belong to their assignment.** A token that is void, unknown or used settles nothing, neither here nor on the
 /// next assignment: a delivery tag, which starts again with each channel, cannot serve as a token. The numbers of an adapter are its
@@ -107,8 +107,8 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// [`SourceError`] when the broker cannot be asked: the start goes on with [`capabilities`](Self::capabilities), since
     /// the broker may come later than its consumers do.
-    async fn learn(&self, _needs: &Needs) -> Result<Learned, SourceError> {
-        Ok(Learned::new(self.capabilities()))
+    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        Ok(BrokerInfo::new(self.capabilities()))
     }
 
     /// Connects and starts consuming, with at most `prefetch` unsettled deliveries.

@@ -2,7 +2,7 @@
 
 use super::claim::{BY_KEY, ClaimKey};
 use super::dialect::Dialect;
-use crate::message::Answer;
+use crate::message::Response;
 
 /// Writes the answer of a transaction, if it has one.
 #[cfg(any(feature = "mysql", feature = "sqlite"))]
@@ -11,7 +11,7 @@ pub(super) async fn remember<Db: Dialect>(
     statements: &Db::Statements,
     done: &super::commit::Done<'_>,
 ) -> sqlx::Result<()> {
-    let (Some(answer), [key]) = (done.answer.map(Answer::to_stored), done.keys) else {
+    let (Some(answer), [key]) = (done.answer.map(Response::to_stored), done.keys) else {
         return Ok(());
     };
     let processed = &Db::table_names(statements).processed;
@@ -24,10 +24,10 @@ pub(crate) async fn recall<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
     key: ClaimKey<'_>,
-) -> sqlx::Result<Option<Answer>> {
+) -> sqlx::Result<Option<Response>> {
     let processed = &Db::table_names(statements).processed;
     let select = key.query::<Db>(format!("SELECT answer FROM {processed} WHERE {BY_KEY}"));
     // Planned each time, because the table grows from nothing.
     let stored = select.uncached().one(conn).await?.optional_bytes(0)?;
-    Ok(stored.and_then(|stored| Answer::from_stored(&stored)))
+    Ok(stored.and_then(|stored| Response::from_stored(&stored)))
 }

@@ -4,7 +4,7 @@ use super::claim::{self, ClaimKey, Claiming, Claims, NextClaimed};
 use super::driver::{Driver, run};
 use super::isolation::Isolation;
 use super::stored::Lease;
-use crate::message::Answer;
+use crate::message::Response;
 
 /// Undoes the work since the last [`savepoint`].
 pub(super) const ROLL_BACK_MESSAGE: &str = "ROLLBACK TO SAVEPOINT inbox_message";
@@ -84,7 +84,7 @@ pub struct Done<'a> {
     /// The stored messages among them, which it marks as done.
     pub leases: &'a [Lease],
     /// What is remembered with its claim, which is then the only one.
-    pub answer: Option<&'a Answer>,
+    pub answer: Option<&'a Response>,
     /// Whether anything is counted against any of them.
     pub have_failures: bool,
     /// The level at which the transaction runs.

@@ -10,12 +10,12 @@ use super::spec::HandlerSpec;
 use super::state::Requirements;
 use super::steps::Steps;
 use crate::db::InboxDatabase;
-use crate::message::Answer;
+use crate::message::Response;
 use crate::tx::Tx;
 
 /// The future of one call of a handler, with its answer if it gives one.
 pub type HandlerFuture<'a> =
-    Pin<Box<dyn Future<Output = Result<Option<Answer>, CallError>> + Send + 'a>>;
+    Pin<Box<dyn Future<Output = Result<Option<Response>, CallError>> + Send + 'a>>;
 
 /// A handler as the runtime sees it. [`HandlerFn`] is the one that [`macro@crate::inbox_handler`] makes.
 #[diagnostic::on_unimplemented(

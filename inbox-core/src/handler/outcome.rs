@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::state::Requirements;
 use crate::error::{BoxError, HandlerError};
-use crate::message::{Answer, without_values};
+use crate::message::{Response, without_values};
 
 /// A payload that could not be decoded.
 #[derive(Debug)]
@@ -88,12 +88,12 @@ pub trait IntoHandlerError: Into<HandlerError> {}
 #[diagnostic::do_not_recommend]
 impl<E: Into<HandlerError>> IntoHandlerError for E {}
 
-/// What an inbox handler may return: `Result<(), E>` or `Result<Answer, E>`, for any error that converts into [`HandlerError`].
+/// What an inbox handler may return: `Result<(), E>` or `Result<Response, E>`, for any error that converts into [`HandlerError`].
 #[diagnostic::on_unimplemented(
     message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
     label = "not a handler result",
     note = "write `-> Result<(), HandlerError>`; `E` can be any type that implements `std::error::Error + Send + Sync + 'static`",
-    note = "store a value through `tx` and return `Ok(())`; only the handler of an API returns one, as `Result<Answer, E>`"
+    note = "store a value through `tx` and return `Ok(())`; only the handler of an API returns one, as `Result<Response, E>`"
 )]
 pub trait HandlerOutcome {
     /// Turns the returned value into the runtime's form.
@@ -101,20 +101,20 @@ pub trait HandlerOutcome {
     /// # Errors
     ///
     /// [`CallError::Handler`] for an `Err`.
-    fn into_outcome(self) -> Result<Option<Answer>, CallError>;
+    fn into_outcome(self) -> Result<Option<Response>, CallError>;
 
     /// What a handler that returns this needs from the builder.
     fn requirements(_needs: &mut Requirements) {}
 }
 
 impl<E: IntoHandlerError> HandlerOutcome for Result<(), E> {
-    fn into_outcome(self) -> Result<Option<Answer>, CallError> {
+    fn into_outcome(self) -> Result<Option<Response>, CallError> {
         self.map(|()| None).map_err(failed)
     }
 }
 
-impl<E: IntoHandlerError> HandlerOutcome for Result<Answer, E> {
-    fn into_outcome(self) -> Result<Option<Answer>, CallError> {
+impl<E: IntoHandlerError> HandlerOutcome for Result<Response, E> {
+    fn into_outcome(self) -> Result<Option<Response>, CallError> {
         self.map(Some).map_err(failed)
     }
 

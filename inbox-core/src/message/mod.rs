@@ -1,6 +1,5 @@
 //! What a message is and how it is identified, independent of brokers, databases and handlers.
 
-mod answer;
 mod body;
 mod cloud_event;
 mod consumer;
@@ -16,10 +15,10 @@ mod no_identity;
 mod payload_hash;
 mod place;
 mod pointer;
+mod response;
 #[cfg(test)]
 mod tests;
 
-pub use answer::Answer;
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use document::InvalidDocument;
@@ -32,3 +31,4 @@ pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
 pub use place::{IdFrom, IdSource, NotBefore, OrderBy, broker_side_identifier};
+pub use response::Response;

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 #[doc(inline)]
 pub use inbox_core::{CAUSATION_ID, OutboxEntry, OutboxSize, OutboxState, Publishing};
-use inbox_core::{Envelope, InboxDatabase, LONGEST_DESTINATION, OutboxRows, Tables};
+use inbox_core::{Envelope, InboxDatabase, MAX_DESTINATION_BYTES, OutboxRows, Tables};
 use sqlx::Pool;
 
 use super::access::{Access, check_name, check_text, commit, limited};
@@ -141,7 +141,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// was redirected stays so, and another call does the rest.
     pub async fn redirect(&self, from: &str, to: &str, by: &str) -> Result<u64, OperatorError> {
         check_name(by)?;
-        check_text("the destination", to, LONGEST_DESTINATION)?;
+        check_text("the destination", to, MAX_DESTINATION_BYTES)?;
         let mut redirected = 0;
         for ids in self.unsent_for(from).await?.chunks(AT_ONCE as usize) {
             let redirecting = self.change(|rows| {

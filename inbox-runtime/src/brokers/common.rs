@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Headers, PublishError, Reservation, SettleToken, Verdict};
+use inbox_core::{BoxError, Disposition, Headers, PublishError, Reservation, SettleToken};
 
 /// How long a publisher waits for the broker's confirmation, by default.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+pub(super) const NACK: Disposition = Disposition::Nack { delay: None };
 
 /// A token that is unique in the process. Brokers' own numbers restart with each connection, so a stale one would settle
 /// another message.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{
-    Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, Learned, TransactionOptions,
+    BrokerInfo, Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, TransactionOptions,
 };
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,7 @@ use crate::model::{
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
 use crate::process::Review;
-use crate::receive::{BrokerReceiver, Demands, Poller};
+use crate::receive::{BrokerReceiver, Poller, SourceChecks};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
@@ -34,7 +34,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
     layout: Layout<Db>,
     clock: Clock,
-    asked: Vec<(Learned, Demands)>,
+    asked: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;

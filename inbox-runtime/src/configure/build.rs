@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::{
-    InboxDatabase, Inspection, Layout, Learned, Needs, Requisites, Severity, Source, with_causes,
+    InboxDatabase, Inspection, Layout, BrokerInfo, ConsumerLimits, Requisites, Severity, Source, with_causes,
 };
 
 use super::assemble::assemble;
@@ -17,7 +17,7 @@ use crate::maintenance::history::History;
 use crate::maintenance::{inspect, migrate_tables};
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
-use crate::receive::{Demands, Storable};
+use crate::receive::{SourceChecks, Storable};
 
 /// How long a broker may take to report its settings before the inbox is built without them.
 const LEARN_LIMIT: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ fn demands_on<Db: InboxDatabase>(
     config: &Config<Db>,
     name: &str,
     inspection: Option<&Inspection<Db>>,
-) -> Demands {
+) -> SourceChecks {
     // The broker waits for no stored handler.
     let handlers: Vec<_> = config
         .specs()
@@ -125,9 +125,9 @@ fn demands_on<Db: InboxDatabase>(
         .max();
     let stated = config.redelivery_windows.iter();
     let stated = stated.filter(|(source, _)| source == name);
-    Demands {
+    SourceChecks {
         source: name.to_owned(),
-        needs: Needs::new(
+        needs: ConsumerLimits::new(
             NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
             longest_timeout.unwrap_or_default(),
             // Until it is stored, a message must survive some crashes too.
@@ -146,12 +146,12 @@ fn demands_on<Db: InboxDatabase>(
 }
 
 /// What a source can do, by its broker's own settings if the broker answers.
-async fn ask_broker(source: &dyn Source, demands: &Demands) -> Learned {
+async fn ask_broker(source: &dyn Source, demands: &SourceChecks) -> BrokerInfo {
     // Reported already, and it may not know whom to ask.
     if !source.problems().is_empty() {
-        return Learned::new(source.capabilities());
+        return BrokerInfo::new(source.capabilities());
     }
-    let why = match tokio::time::timeout(LEARN_LIMIT, source.learn(&demands.needs)).await {
+    let why = match tokio::time::timeout(LEARN_LIMIT, source.inspect(&demands.needs)).await {
         Ok(Ok(learned)) => return learned,
         Ok(Err(error)) => with_causes(&error),
         Err(_) => format!("it did not answer within {LEARN_LIMIT:?}"),
@@ -162,7 +162,7 @@ async fn ask_broker(source: &dyn Source, demands: &Demands) -> Learned {
         error = %why,
         "the broker cannot be asked for its settings; they are checked when the source is opened"
     );
-    Learned::new(source.capabilities())
+    BrokerInfo::new(source.capabilities())
 }
 
 /// Everything that is wrong with the configuration.

@@ -75,7 +75,7 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
 }
 
 fn queue(broker: &MemoryBroker, name: &str, orders_by_key: bool) -> MemorySource {
-    let without_delays = Capabilities::new().counts_hand_backs(false);
+    let without_delays = Capabilities::new().counts_nacks(false);
     broker
         .queue(name)
         .behave_as(without_delays.orders_by_key(orders_by_key))

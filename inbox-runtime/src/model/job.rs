@@ -238,11 +238,11 @@ impl<Db: InboxDatabase> Job<Db> {
     }
 
     /// Whether the delivery can no longer be settled, so that the broker sends another.
-    pub(crate) fn is_void(&self) -> bool {
+    pub(crate) fn is_revoked(&self) -> bool {
         match self.peer() {
             // One that has hung up may never send another, so its message is still worth keeping.
             Peer::Sender => self.receipt.settle.is_gone(),
-            _ => self.receipt.settle.is_void(&self.receipt.token),
+            _ => self.receipt.settle.is_revoked(&self.receipt.token),
         }
     }
 
@@ -253,11 +253,11 @@ impl<Db: InboxDatabase> Job<Db> {
             Retry::Failed(_) => self.has_deliveries_left(),
             Retry::Conflict | Retry::LostConnection | Retry::Paused => false,
             // A broker that counts hand-backs would in the end drop a message that is not to blame.
-            _ => !capabilities.counts_hand_backs,
+            _ => !capabilities.counts_nacks,
         };
         // A hand-back would be one for the other consumers too, but a sender cannot be kept waiting for that.
         let may_go = self.receipt.jobs == 1 || self.peer() != Peer::Broker;
-        is_free && may_go && capabilities.longest_delay >= Some(delay)
+        is_free && may_go && capabilities.max_delay >= Some(delay)
     }
 
     /// Whether it can neither stay in hand nor go back.
@@ -267,8 +267,7 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Whether it may go back to its broker once more. One that counts deliveries is trusted with a few.
     fn has_deliveries_left(&self) -> bool {
-        !self.route.capabilities.counts_hand_backs
-            || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
+        !self.route.capabilities.counts_nacks || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
     }
 
     /// For how long it may still wait unsettled: until half the broker's window, since the next pass needs time too.

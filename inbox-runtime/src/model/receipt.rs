@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Aggregate, Lease, MessageId, Settle, SettleToken, Verdict};
+use inbox_core::{Aggregate, Disposition, Lease, MessageId, Settle, SettleToken};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) struct Receipt {
@@ -40,14 +40,14 @@ impl Receipt {
     }
 
     /// Ends one job's part. The last one gets the receipt, and the verdict for all: an ack only if each said so.
-    pub(crate) fn close(self: Arc<Self>, verdict: Verdict) -> Option<(Self, Verdict)> {
-        if verdict == Verdict::Ack {
+    pub(crate) fn close(self: Arc<Self>, verdict: Disposition) -> Option<(Self, Disposition)> {
+        if verdict == Disposition::Ack {
             self.acked_jobs.fetch_add(1, Ordering::Relaxed);
         }
         let mut receipt = Arc::into_inner(self)?;
         let verdict = match verdict {
-            Verdict::Ack if *receipt.acked_jobs.get_mut() < receipt.jobs => {
-                Verdict::HandBack { delay: None }
+            Disposition::Ack if *receipt.acked_jobs.get_mut() < receipt.jobs => {
+                Disposition::Nack { delay: None }
             }
             verdict => verdict,
         };

@@ -13,4 +13,4 @@ pub(crate) use passed_over::Review;
 pub(crate) use path::run_worker;
 pub(crate) use rehearse::rehearse;
 pub(crate) use store::run_store;
-pub(crate) use worker::hand_back;
+pub(crate) use worker::nack;

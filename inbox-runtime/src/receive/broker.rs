@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Assignment, InboxDatabase, Peer, Reply, Source, SourceError, Verdict};
+use inbox_core::{Assignment, Disposition, InboxDatabase, Peer, Reply, Source, SourceError};
 
-use super::demands::Demands;
+use super::demands::SourceChecks;
 use super::prefetch::Prefetch;
 use super::routing;
 use crate::model::{Context, Route};
@@ -19,7 +19,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(5);
 pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) source: Box<dyn Source>,
     pub(crate) route: Route<Db>,
-    pub(crate) demands: Demands,
+    pub(crate) demands: SourceChecks,
     pub(crate) watch: Arc<SourceWatch>,
 }
 
@@ -58,7 +58,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         cx: &Context<Db>,
     ) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
         let opening = async {
-            let learned = self.source.learn(&self.demands.needs).await?;
+            let learned = self.source.inspect(&self.demands.needs).await?;
             self.demands.warn(&learned);
             let problems = self.demands.unmet(&learned);
             if !problems.is_empty() {
@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 && routing::is_in_work(cx, &route, &delivery.envelope)
             {
                 assignment.settle.reply(&delivery.token, Reply::InProgress);
-                let verdicts = vec![(delivery.token, Verdict::HandBack { delay: None })];
+                let verdicts = vec![(delivery.token, Disposition::Nack { delay: None })];
                 cx.unless_stopped(assignment.settle.settle(verdicts)).await;
                 continue;
             }

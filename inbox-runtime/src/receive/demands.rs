@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Capabilities, HandlerSpec, Learned, Needs};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
 
 use crate::model::{LONGEST_RETENTION, SHORTEST_RETENTION, in_words, place};
 
@@ -12,9 +12,9 @@ const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// Checked when the inbox is built and whenever the source opens: a broker may come late, and its settings may change.
 #[derive(Debug, Clone)]
-pub(crate) struct Demands {
+pub(crate) struct SourceChecks {
     pub(crate) source: String,
-    pub(crate) needs: Needs,
+    pub(crate) needs: ConsumerLimits,
     /// The handlers that listen to it.
     pub(crate) handlers: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
@@ -34,9 +34,9 @@ pub(crate) struct Storable {
     pub(crate) limited_by: &'static str,
 }
 
-impl Demands {
+impl SourceChecks {
     /// Logs the warnings that the last check did not have.
-    pub(crate) fn warn(&mut self, learned: &Learned) {
+    pub(crate) fn warn(&mut self, learned: &BrokerInfo) {
         for warning in &learned.warnings {
             if !self.warned.contains(warning) {
                 tracing::warn!(source = %self.source, "{warning}");
@@ -46,7 +46,7 @@ impl Demands {
     }
 
     /// What is wrong with a source that is as its broker says.
-    pub(crate) fn unmet(&self, learned: &Learned) -> Vec<String> {
+    pub(crate) fn unmet(&self, learned: &BrokerInfo) -> Vec<String> {
         let of_broker = learned.problems.iter();
         let mut problems: Vec<_> = of_broker
             .map(|problem| format!("source `{}`: {problem}", self.source))
@@ -136,10 +136,10 @@ mod tests {
 
     use super::*;
 
-    fn demands(retention: Duration) -> Demands {
-        Demands {
+    fn demands(retention: Duration) -> SourceChecks {
+        SourceChecks {
             source: "orders".to_owned(),
-            needs: Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5),
+            needs: ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5),
             handlers: vec![HandlerSpec::new("billing", "app::handler")],
             retention,
             redelivery_window: None,
@@ -154,12 +154,12 @@ mod tests {
         let found = |retention: Duration, window: Option<Duration>| {
             let mut capabilities = Capabilities::new().redelivery_setting("max_age");
             capabilities.redelivery_window = window;
-            let of_broker = demands(retention).unmet(&Learned::new(capabilities));
-            let stated = Demands {
+            let of_broker = demands(retention).unmet(&BrokerInfo::new(capabilities));
+            let stated = SourceChecks {
                 redelivery_window: window,
                 ..demands(retention)
             };
-            let stated = stated.unmet(&Learned::new(Capabilities::new()));
+            let stated = stated.unmet(&BrokerInfo::new(Capabilities::new()));
             assert_eq!(of_broker.len(), stated.len());
             for (of_broker, stated) in of_broker.iter().zip(&stated) {
                 assert_eq!(*stated, of_broker.replace(" (`max_age`)", ""));
@@ -197,11 +197,11 @@ mod tests {
         let capabilities = Capabilities::new()
             .settle_window(window)
             .settle_setting("ack_wait");
-        let of = |timeout| Demands {
+        let of = |timeout| SourceChecks {
             handlers: vec![HandlerSpec::new("billing", "app::handler").timeout(timeout)],
             ..demands(Duration::MAX)
         };
-        let found = of(window * 2).unmet(&Learned::new(capabilities.clone()));
+        let found = of(window * 2).unmet(&BrokerInfo::new(capabilities.clone()));
         assert_eq!(found.len(), 1, "{found:?}");
         for word in [
             "`orders`",
@@ -211,12 +211,12 @@ mod tests {
         ] {
             assert!(found[0].contains(word), "{word}: {found:?}");
         }
-        assert!(of(window).unmet(&Learned::new(capabilities)).is_empty());
+        assert!(of(window).unmet(&BrokerInfo::new(capabilities)).is_empty());
     }
 
     #[test]
     fn what_the_broker_finds_is_reported_with_the_sources_name() {
-        let learned = Learned::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
+        let learned = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
         assert_eq!(
             demands(Duration::MAX).unmet(&learned),
             ["source `orders`: no ack policy"]

@@ -8,4 +8,4 @@ mod routing;
 
 pub(crate) use broker::BrokerReceiver;
 pub(crate) use database::{Leaser, Poller, listen};
-pub(crate) use demands::{Demands, Storable};
+pub(crate) use demands::{SourceChecks, Storable};

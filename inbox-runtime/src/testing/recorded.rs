@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reply,
-    Reservation, Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+    IdFrom, IdSource, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
 
 use crate::observe::Step;
@@ -40,7 +40,7 @@ pub enum Event {
         /// The message.
         id: String,
         /// The requested verdict.
-        verdict: Verdict,
+        verdict: Disposition,
         /// When it was asked.
         at: Instant,
         /// Whether it succeeded.
@@ -116,7 +116,7 @@ impl Record {
             .filter_map(|event| match event {
                 Event::Settled {
                     id,
-                    verdict: Verdict::Ack,
+                    verdict: Disposition::Ack,
                     at,
                     done: true,
                 } => Some((id.clone(), *at)),
@@ -127,11 +127,11 @@ impl Record {
 
     /// Settles that were not acks.
     #[must_use]
-    pub fn hand_backs(&self) -> usize {
+    pub fn nacks(&self) -> usize {
         self.lock()
             .iter()
             .filter(
-                |event| matches!(event, Event::Settled { verdict, .. } if *verdict != Verdict::Ack),
+                |event| matches!(event, Event::Settled { verdict, .. } if *verdict != Disposition::Ack),
             )
             .count()
     }
@@ -209,8 +209,8 @@ impl<S: Source> Source for Recorded<S> {
         self.source.problems()
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
-        let learned = self.source.learn(needs).await;
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let learned = self.source.inspect(needs).await;
         learned.inspect_err(|_| self.record.add(Event::Opened(false)))
     }
 
@@ -279,7 +279,10 @@ struct RecordedSettle {
 
 #[async_trait]
 impl Settle for RecordedSettle {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let asked: Vec<_> = {
             let names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
             verdicts
@@ -312,7 +315,7 @@ impl Settle for RecordedSettle {
         self.settle.is_gone()
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
-        self.settle.is_void(token)
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        self.settle.is_revoked(token)
     }
 }

@@ -15,8 +15,8 @@ use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Learned, Needs, Reply, Settle, SettleError, SettleToken, Source,
-    SourceError, Verdict,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, Reply, Settle, SettleError,
+    SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::{IdSource, Publisher};
 use sqlx::PgPool;
@@ -239,8 +239,11 @@ impl<S: Source> Source for Counted<S> {
         self.source.problems()
     }
 
-    async fn learn(&self, needs: &Needs) -> std::result::Result<Learned, SourceError> {
-        self.source.learn(needs).await
+    async fn inspect(
+        &self,
+        needs: &ConsumerLimits,
+    ) -> std::result::Result<BrokerInfo, SourceError> {
+        self.source.inspect(needs).await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {
@@ -264,11 +267,11 @@ struct CountedSettle {
 impl Settle for CountedSettle {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Verdict)>,
+        verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Vec<std::result::Result<(), SettleError>> {
         let acks: Vec<bool> = verdicts
             .iter()
-            .map(|(_, verdict)| *verdict == Verdict::Ack)
+            .map(|(_, verdict)| *verdict == Disposition::Ack)
             .collect();
         let answers = self.settle.settle(verdicts).await;
         for (ack, answer) in acks.into_iter().zip(&answers) {
@@ -287,7 +290,7 @@ impl Settle for CountedSettle {
         self.settle.is_gone()
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
-        self.settle.is_void(token)
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        self.settle.is_revoked(token)
     }
 }

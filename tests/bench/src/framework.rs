@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use inbox_runtime::adapter::{Source, Verdict};
+use inbox_runtime::adapter::{Disposition, Source};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{Batch, HandlerError, Inbox, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
@@ -156,7 +156,7 @@ pub(crate) async fn source_alone(memory_broker: bool, work: &Arc<Work>) -> Resul
             .ok_or("the source ended")?;
         for answer in assignment
             .settle
-            .settle(vec![(delivery.token, Verdict::Ack)])
+            .settle(vec![(delivery.token, Disposition::Ack)])
             .await
         {
             answer?;

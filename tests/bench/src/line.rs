@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source,
-    SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
+    Source, SourceError,
 };
 use inbox_runtime::brokers::IdSource;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -110,11 +110,11 @@ struct AckTimes(UnboundedSender<Instant>);
 impl Settle for AckTimes {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Verdict)>,
+        verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Vec<std::result::Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
             // Anything else keeps the ack from coming, which is then the error.
-            if *verdict == Verdict::Ack {
+            if *verdict == Disposition::Ack {
                 let _ = self.0.send(Instant::now());
             }
         }

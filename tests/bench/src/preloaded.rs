@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source,
-    SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
+    Source, SourceError,
 };
 use inbox_runtime::brokers::IdSource;
 use tokio::sync::Notify;
@@ -108,10 +108,13 @@ impl Deliveries for InOrder {
 
 #[async_trait]
 impl Settle for Acks {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
             // Anything else would be a message that was not processed: the run then never ends, and says so.
-            if *verdict == Verdict::Ack {
+            if *verdict == Disposition::Ack {
                 self.one();
             }
         }

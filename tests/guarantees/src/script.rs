@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
@@ -274,7 +274,7 @@ impl Stage {
     #[must_use]
     pub fn acks(&self, id: &str) -> usize {
         let verdicts = self.verdicts(id);
-        verdicts.iter().filter(|v| **v == Verdict::Ack).count()
+        verdicts.iter().filter(|v| **v == Disposition::Ack).count()
     }
 
     /// How the deliveries of a message were settled, in order.
@@ -283,7 +283,7 @@ impl Stage {
     ///
     /// When one was settled twice, or with a token of somebody else.
     #[must_use]
-    pub fn verdicts(&self, id: &str) -> Vec<Verdict> {
+    pub fn verdicts(&self, id: &str) -> Vec<Disposition> {
         let settled = self.broker.settled();
         let of_it = settled
             .iter()

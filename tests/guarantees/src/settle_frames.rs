@@ -13,7 +13,7 @@ pub enum SettleFrame {
     /// Everything unsettled up to this tag is done.
     AckUpTo(u64),
     /// One delivery goes back to the queue.
-    HandBack(u64),
+    Nack(u64),
     /// Anything else that settles, which no adapter of ours may send.
     Other(u16),
 }
@@ -98,7 +98,7 @@ fn settles(method: &[u8]) -> Option<SettleFrame> {
         80 if method[12] & 1 == 0 => Some(SettleFrame::Ack(tag())),
         80 => Some(SettleFrame::AckUpTo(tag())),
         // multiple off, requeue on
-        120 if method[12] == 2 => Some(SettleFrame::HandBack(tag())),
+        120 if method[12] == 2 => Some(SettleFrame::Nack(tag())),
         // nack in another form, reject, recover
         other @ (120 | 90 | 100 | 110) => Some(SettleFrame::Other(other)),
         _ => None,

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Patience;
 use tokio::task::block_in_place;
@@ -54,7 +54,7 @@ pub async fn all_acked(broker: &MemoryBroker) {
         let settled = broker.settled();
         let now = settled
             .iter()
-            .filter(|one| one.verdict == Verdict::Ack)
+            .filter(|one| one.verdict == Disposition::Ack)
             .count();
         assert!(now > acks, "the broker did not become idle");
         acks = now;

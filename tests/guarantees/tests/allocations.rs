@@ -13,8 +13,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::{
     Assignment, Capabilities, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Deliveries,
-    Delivery, Done, IdSource, InboxDatabase as _, Isolation, Layout, Requisites, Session, Settle,
-    SettleError, SettleToken, Source, SourceError, Tables, TransactionOptions, Verdict,
+    Delivery, Disposition, Done, IdSource, InboxDatabase as _, Isolation, Layout, Requisites,
+    Session, Settle, SettleError, SettleToken, Source, SourceError, Tables, TransactionOptions,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
@@ -116,9 +116,12 @@ impl Deliveries for InOrder {
 
 #[async_trait]
 impl Settle for Acks {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
-            assert_eq!(*verdict, Verdict::Ack);
+            assert_eq!(*verdict, Disposition::Ack);
             if self.missing.fetch_sub(1, Ordering::Relaxed) == 1 {
                 self.all.notify_one();
             }

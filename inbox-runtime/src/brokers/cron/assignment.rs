@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use jiff::Timestamp;
 use tokio::sync::Notify;
@@ -95,14 +95,17 @@ impl Deliveries for Ticker {
 
 #[async_trait]
 impl Settle for Settler {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let mut unacked = lock(&self.unacked);
-        let settle = |(token, verdict): (SettleToken, Verdict)| {
+        let settle = |(token, verdict): (SettleToken, Disposition)| {
             let at = unacked
                 .delivered
                 .remove(&token.number())
                 .ok_or(SettleError::Gone)?;
-            if verdict != Verdict::Ack {
+            if verdict != Disposition::Ack {
                 unacked.handed_back.insert(at);
             }
             Ok(())
@@ -120,7 +123,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::brokers::common::HAND_BACK;
+    use crate::brokers::common::NACK;
     use crate::brokers::cron::schedule::Schedule;
 
     #[tokio::test(start_paused = true)]
@@ -135,10 +138,10 @@ mod tests {
         } = open(cursor, NonZeroUsize::MIN, opened_at);
         let mut delivery = deliveries.next().await.unwrap().unwrap();
         for (id, is_redelivered, verdict) in [
-            ("settle@1970-01-01T01:00Z", true, Verdict::Ack),
-            ("settle@1970-01-01T02:00Z", false, HAND_BACK),
-            ("settle@1970-01-01T02:00Z", true, Verdict::Ack),
-            ("settle@1970-01-01T03:00Z", false, Verdict::Ack),
+            ("settle@1970-01-01T01:00Z", true, Disposition::Ack),
+            ("settle@1970-01-01T02:00Z", false, NACK),
+            ("settle@1970-01-01T02:00Z", true, Disposition::Ack),
+            ("settle@1970-01-01T03:00Z", false, Disposition::Ack),
         ] {
             assert_eq!(delivery.envelope.id.unwrap(), id);
             assert_eq!(delivery.redelivered, is_redelivered, "{id}");

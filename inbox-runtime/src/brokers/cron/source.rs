@@ -99,7 +99,7 @@ impl Source for Cron {
     /// No delays: a tick that has to wait long is parked, and so outlives the process and `catch_up`.
     fn capabilities(&self) -> Capabilities {
         Capabilities::new()
-            .counts_hand_backs(false)
+            .counts_nacks(false)
             .orders_by_key(true)
             .redelivery_window(self.catch_up)
             .redelivery_setting("catch_up")

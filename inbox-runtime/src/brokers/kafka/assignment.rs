@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use tokio::sync::oneshot;
 
@@ -66,7 +66,10 @@ impl Drop for Session {
 #[async_trait]
 impl Settle for Session {
     /// Records the verdicts. The poller commits them, even if this future is dropped.
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let (mut settled, is_stopping): (Vec<_>, _) = {
             let mut state = self.shared.lock();
             let settled = verdicts
@@ -81,7 +84,7 @@ impl Settle for Session {
                 .await;
             let state = self.shared.lock();
             for (location, (_, verdict)) in settled.iter_mut().zip(&verdicts) {
-                location.take_if(|at| *verdict == Verdict::Ack && !state.is_settled(*at));
+                location.take_if(|at| *verdict == Disposition::Ack && !state.is_settled(*at));
             }
         }
         settled
@@ -95,12 +98,12 @@ impl Settle for Session {
         state.lost.is_some() || state.is_closed
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
-        let is_void = self.shared.lock().discard_if_revoked(token);
-        if is_void {
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        let is_revoked = self.shared.lock().discard_if_revoked(token);
+        if is_revoked {
             self.shared.wake_poller();
         }
-        is_void
+        is_revoked
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
+    SourceError,
 };
 use rdkafka::config::ClientConfig;
 
@@ -105,7 +106,7 @@ pub struct KafkaSource {
     skips_null_bodies: bool,
     revoke_timeout: Duration,
     largest_payload: Option<u64>,
-    replay_window: Option<Duration>,
+    redelivery_window: Option<Duration>,
     fencing: Fencing,
 }
 
@@ -131,7 +132,7 @@ impl Kafka {
             skips_null_bodies: false,
             revoke_timeout: REVOKE_TIMEOUT,
             largest_payload: None,
-            replay_window: None,
+            redelivery_window: None,
             fencing: Fencing::default(),
         }
     }
@@ -194,8 +195,8 @@ impl KafkaSource {
     /// `segment.ms` in the check of the retention. Required for topics that keep records for ever, such as compacted
     /// ones.
     #[must_use]
-    pub const fn replay_window(mut self, window: Duration) -> Self {
-        self.replay_window = Some(window);
+    pub const fn redelivery_window(mut self, window: Duration) -> Self {
+        self.redelivery_window = Some(window);
         self
     }
 
@@ -287,11 +288,11 @@ impl Source for KafkaSource {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
-            .counts_hand_backs(false)
+            .counts_nacks(false)
             .acks_in_order(true)
             .orders_by_key(true);
         capabilities.largest_payload = self.largest_payload;
-        capabilities.redelivery_window = self.replay_window;
+        capabilities.redelivery_window = self.redelivery_window;
         capabilities
     }
 
@@ -362,23 +363,23 @@ Reservation::new(cluster, description)
     }
 
     /// The retention and the largest message of the topics.
-    async fn learn(&self, _needs: &Needs) -> Result<Learned, SourceError> {
+    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
-        if self.replay_window.is_some() && self.largest_payload.is_some() {
-            return Ok(Learned::new(capabilities));
+        if self.redelivery_window.is_some() && self.largest_payload.is_some() {
+            return Ok(BrokerInfo::new(capabilities));
         }
 
         let config = self.cluster.config(&[], &self.settings);
         let config = self.cluster.locate(config).await?;
         let topics = topic::describe(config, self.topics.clone()).await?;
-        if self.replay_window.is_none() {
+        if self.redelivery_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
         }
         if self.largest_payload.is_none() {
             capabilities.largest_payload = topics.largest_payload;
         }
-        Ok(Learned::new(capabilities).warnings(topics.warnings))
+        Ok(BrokerInfo::new(capabilities).warnings(topics.warnings))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -6,11 +6,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 
-use inbox_core::{Delivery, Envelope, SettleToken, Verdict};
+use inbox_core::{Delivery, Disposition, Envelope, SettleToken};
 use tokio::sync::Notify;
 
 use super::window::{Taken, Window};
-use crate::brokers::common::{HAND_BACK, lock, next_token};
+use crate::brokers::common::{NACK, lock, next_token};
 
 pub(super) type WindowId = u64;
 
@@ -84,7 +84,7 @@ impl Shared {
         let mut state = self.lock();
         state.is_stopping = true;
         while let Some(delivery) = state.ready.pop_front() {
-            state.settle(&delivery.token, HAND_BACK);
+            state.settle(&delivery.token, NACK);
         }
         self.wake_poller();
         self.notify();
@@ -165,7 +165,7 @@ impl State {
             Taken::Known => return,
         };
         let Some(envelope) = envelope else {
-            return window.settle(offset, Verdict::Ack);
+            return window.settle(offset, Disposition::Ack);
         };
         let token = next_token();
         self.unsettled.insert(token.number(), (id, offset));
@@ -174,7 +174,7 @@ impl State {
     }
 
     /// `None` if the token is void.
-    pub(super) fn settle(&mut self, token: &SettleToken, verdict: Verdict) -> Option<Location> {
+    pub(super) fn settle(&mut self, token: &SettleToken, verdict: Disposition) -> Option<Location> {
         let (id, offset) = self.unsettled.remove(&token.number())?;
         self.windows.get_mut(&id)?.settle(offset, verdict);
         Some((id, offset))
@@ -186,7 +186,7 @@ impl State {
         let window = location.and_then(|(id, _)| self.windows.get(id));
         let is_revoked = window.is_none_or(|window| window.is_revoked);
         if is_revoked {
-            self.settle(token, HAND_BACK);
+            self.settle(token, NACK);
         }
         is_revoked
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use inbox_core::Verdict;
+use inbox_core::Disposition;
 
 /// The most records from the first one that is not done. They take memory, and all come again after a crash.
 const LONGEST: i64 = 10_000;
@@ -167,12 +167,12 @@ impl Window {
         }
     }
 
-    pub(super) fn settle(&mut self, offset: i64, verdict: Verdict) {
+    pub(super) fn settle(&mut self, offset: i64, verdict: Disposition) {
         let Some(status @ Status::InFlight) = self.status(offset) else {
             return;
         };
         match verdict {
-            Verdict::Ack => *status = Status::Done,
+            Disposition::Ack => *status = Status::Done,
             _ => {
                 *status = Status::HandedBack;
                 self.is_handed_back = true;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use tokio::time::{Instant, sleep_until};
 
@@ -75,7 +75,10 @@ impl Deliveries for MemoryDeliveries {
 
 #[async_trait]
 impl Settle for Session {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let Self { broker, queue, id } = self;
         let mut state = broker.lock();
         let mut answers = Vec::with_capacity(verdicts.len());

@@ -31,7 +31,7 @@ use crate::brokers::common::{Unpublished, lock};
 /// ```
 /// use std::num::NonZeroUsize;
 /// use inbox_runtime::brokers::{LostAck, MemoryBroker};
-/// use inbox_runtime::adapter::{Source, Verdict};
+/// use inbox_runtime::adapter::{Source, Disposition};
 /// use inbox_runtime::Envelope;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -44,7 +44,7 @@ use crate::brokers::common::{Unpublished, lock};
 /// for redelivered in [false, true] {
 ///     let delivery = assignment.deliveries.next().await?.expect("a delivery");
 ///     assert_eq!(delivery.redelivered, redelivered);
-///     assignment.settle.settle(vec![(delivery.token, Verdict::Ack)]).await;
+///     assignment.settle.settle(vec![(delivery.token, Disposition::Ack)]).await;
 /// }
 /// broker.until_idle().await;
 /// assert_eq!(broker.settled().len(), 2);

@@ -1,6 +1,6 @@
 //! The entries of the in-memory broker's log of settles.
 
-use inbox_core::Verdict;
+use inbox_core::Disposition;
 
 /// One settle, as the log of a [`MemoryBroker`](crate::brokers::MemoryBroker) keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Settled {
     /// Which delivery of this copy, from 1; 0 where it is no longer known.
     pub delivery: u32,
     /// The requested verdict.
-    pub verdict: Verdict,
+    pub verdict: Disposition,
     /// Its result.
     pub effect: Effect,
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::num::NonZeroUsize;
 
-use inbox_core::{Capabilities, Delivery, Envelope, SettleToken, Verdict};
+use inbox_core::{Capabilities, Delivery, Disposition, Envelope, SettleToken};
 use tokio::time::Instant;
 
 use super::log::{Effect, Settled};
@@ -287,7 +287,13 @@ impl Queue {
         Some(self.lost_acks.remove(index).how)
     }
 
-    pub(super) fn settle(&mut self, id: u32, number: u64, verdict: Verdict, entry: &mut Settled) {
+    pub(super) fn settle(
+        &mut self,
+        id: u32,
+        number: u64,
+        verdict: Disposition,
+        entry: &mut Settled,
+    ) {
         let now = Instant::now();
         self.advance(now);
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
@@ -309,12 +315,12 @@ impl Queue {
             };
             return;
         };
-        let longest_delay = subscription.capabilities.longest_delay;
+        let max_delay = subscription.capabilities.max_delay;
         entry.message_id.clone_from(&message.envelope.id);
         entry.copy = message.copy;
         entry.delivery = message.deliveries;
         entry.effect = match verdict {
-            Verdict::HandBack { delay } => match (delay, longest_delay) {
+            Disposition::Nack { delay } => match (delay, max_delay) {
                 (Some(delay), Some(longest)) if !delay.is_zero() => {
                     self.delay(now + delay.min(longest), message);
                     Effect::Done
@@ -322,7 +328,7 @@ impl Queue {
                 _ if self.requeue(vec![message]) => Effect::Dropped,
                 _ => Effect::Done,
             },
-            // An ack; `Verdict` is non-exhaustive.
+            // An ack; `Disposition` is non-exhaustive.
             _ => match self.lost_ack(&message) {
                 Some(LostAck::Silently) => {
                     self.requeue(vec![message]);

@@ -11,7 +11,7 @@ use super::broker::MemoryBroker;
 use crate::brokers::common::id_options;
 
 /// The default, as in SQS.
-const LONGEST_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
+const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// A queue of a [`MemoryBroker`] as a source of messages.
 #[derive(Debug, Clone)]
@@ -32,8 +32,8 @@ impl MemoryBroker {
             broker: self.clone(),
             queue: queue.to_owned(),
             capabilities: Capabilities::new()
-                .longest_delay(LONGEST_DELAY)
-                .counts_hand_backs(false)
+                .max_delay(MAX_DELAY)
+                .counts_nacks(false)
                 .orders_by_key(true),
             counts_deliveries: true,
             id_sources: vec![IdSource::CloudEvents, IdSource::Property],
@@ -45,7 +45,7 @@ impl MemorySource {
     /// Imitates a broker with these capabilities. The default: delays up to twelve hours, hand-backs that are not
     /// counted, no settle window.
     ///
-    /// Without [`longest_delay`](Capabilities::longest_delay) every delay is ignored; with
+    /// Without [`max_delay`](Capabilities::max_delay) every delay is ignored; with
     /// [`settle_window`](Capabilities::settle_window) a delivery that is not settled in time is taken away and
     /// delivered again. With a [`lease`](Capabilities::lease) what an assignment leaves behind comes again only when
     /// that is over. A [`redelivery_window`](Capabilities::redelivery_window) is what the inbox has to remember;

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use async_nats::{Message, StatusCode, Subject, Subscriber};
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, StreamExt as _};
-use inbox_core::{Assignment, Deliveries, Delivery, SourceError, Verdict};
+use inbox_core::{Assignment, Deliveries, Delivery, Disposition, SourceError};
 use serde_json::json;
 
 use super::declaration::nanoseconds;
 use super::message::{self, Delivered};
 use super::session::{Session, nak};
 use super::unreadable::Unreadable;
-use crate::brokers::common::{HAND_BACK, next_token};
+use crate::brokers::common::{NACK, next_token};
 
 /// How long a pull request stays open at the server.
 const REQUEST_EXPIRES: Duration = Duration::from_secs(30);
@@ -100,7 +100,7 @@ impl Deliveries for JetStreamDeliveries {
             return;
         };
         for delivery in std::mem::take(&mut self.recovered) {
-            let _ = self.session.settle_one(&delivery.token, HAND_BACK).await;
+            let _ = self.session.settle_one(&delivery.token, NACK).await;
         }
         // If this fails, the messages come again after `ack_wait`.
         let _ = tokio::time::timeout(STOP_TIMEOUT, drain(&self.session, subscriber)).await;
@@ -113,7 +113,7 @@ impl Deliveries for JetStreamDeliveries {
 /// handed back until the server has forgotten ours.
 async fn drain(session: &Session, mut subscriber: Subscriber) -> Option<()> {
     let Session { id, connection, .. } = session;
-    let _blocked = session.hand_backs.write().await;
+    let _blocked = session.nacks.write().await;
     let mut arrived: Vec<Message> = Vec::new();
     loop {
         // A round trip: whatever the server sent before has arrived after it.
@@ -225,7 +225,7 @@ impl JetStreamDeliveries {
     fn pass_over(&self, reply: Subject) {
         let (session, token) = (Arc::clone(&self.session), next_token());
         session.leases().take(token.number(), reply, Instant::now());
-        tokio::spawn(async move { session.settle_one(&token, Verdict::Ack).await });
+        tokio::spawn(async move { session.settle_one(&token, Disposition::Ack).await });
     }
 
     fn take(&self, message: Message, delivered: Delivered, reply: Subject) -> Delivery {

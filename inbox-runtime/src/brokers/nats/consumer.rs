@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Capabilities, Needs};
+use inbox_core::{Capabilities, ConsumerLimits};
 use serde_json::Value;
 
 use super::declaration::{ACK_WAIT, ConsumerDeclaration};
@@ -61,19 +61,19 @@ impl ConsumerInfo {
         &self,
         mut capabilities: Capabilities,
         is_extended: bool,
-        replay_window: Option<Duration>,
+        redelivery_window: Option<Duration>,
     ) -> Capabilities {
         if !is_extended {
             capabilities.settle_window = Some(self.ack_wait());
         }
         if self.max_deliver().is_some() {
             // Each hand-back would use up a delivery, so retries wait in memory or are parked.
-            capabilities.longest_delay = None;
+            capabilities.max_delay = None;
         }
         // WorkQueue and Interest streams delete what is acked, so they cannot be replayed.
         if self.stream["retention"] == "limits" {
             let kept = duration(&self.stream["max_age"]).unwrap_or(Duration::MAX);
-            let replayed = replay_window.unwrap_or(Duration::MAX);
+            let replayed = redelivery_window.unwrap_or(Duration::MAX);
             capabilities.redelivery_window = Some(kept.min(replayed));
         }
         let limits = [
@@ -132,7 +132,7 @@ impl ConsumerInfo {
         &self,
         name: &str,
         declared: Option<&ConsumerDeclaration>,
-        needs: &Needs,
+        needs: &ConsumerLimits,
     ) -> Vec<String> {
         let consumer = &self.consumer;
         let mut problems = Vec::new();
@@ -227,9 +227,9 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    fn needs() -> Needs {
+    fn needs() -> ConsumerLimits {
         let prefetch = NonZeroUsize::new(8).unwrap();
-        Needs::new(prefetch, Duration::from_secs(30), 5)
+        ConsumerLimits::new(prefetch, Duration::from_secs(30), 5)
     }
 
     /// The consumer of a declaration, as a server reports it, and what else it says of it.
@@ -388,15 +388,15 @@ mod tests {
 
     #[test]
     fn the_servers_limits_are_those_of_the_source() {
-        let own = Capabilities::new().longest_delay(DAY);
+        let own = Capabilities::new().max_delay(DAY);
         let unlimited =
             found(&ConsumerDeclaration::new(), &json!({})).refine(own.clone(), false, None);
         assert_eq!(unlimited.settle_window, Some(Duration::from_secs(30)));
-        assert_eq!(unlimited.longest_delay, Some(DAY));
+        assert_eq!(unlimited.max_delay, Some(DAY));
         assert_eq!(unlimited.largest_payload, Some(1024));
         let limited = found(&ConsumerDeclaration::new(), &json!({"max_deliver": 50}))
             .refine(own, false, None);
-        assert_eq!(limited.longest_delay, None, "no delivery is wasted");
+        assert_eq!(limited.max_delay, None, "no delivery is wasted");
         let extended =
             found(&ConsumerDeclaration::new(), &json!({})).refine(Capabilities::new(), true, None);
         assert_eq!(extended.settle_window, None);

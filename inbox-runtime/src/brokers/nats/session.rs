@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_nats::{RequestErrorKind, Subject};
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, join_all};
-use inbox_core::{Settle, SettleError, SettleToken, Verdict};
+use inbox_core::{Disposition, Settle, SettleError, SettleToken};
 use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +26,7 @@ pub(super) struct Session {
     pub(super) info: ConsumerInfo,
     leases: Mutex<Leases<Subject>>,
     /// Read-locked by each hand-back, so that stopping can block them.
-    pub(super) hand_backs: RwLock<()>,
+    pub(super) nacks: RwLock<()>,
     /// A settle has ended, so there is room for more.
     pub(super) settled: Notify,
     pub(super) lost: CancellationToken,
@@ -46,7 +46,7 @@ impl Session {
             id: id.clone(),
             info: info.clone(),
             leases: Mutex::new(Leases::new(prefetch.get())),
-            hand_backs: RwLock::new(()),
+            nacks: RwLock::new(()),
             settled: Notify::new(),
             lost: CancellationToken::new(),
             lost_because: OnceLock::new(),
@@ -83,11 +83,11 @@ impl Session {
     pub(super) async fn settle_one(
         &self,
         token: &SettleToken,
-        verdict: Verdict,
+        verdict: Disposition,
     ) -> Result<(), SettleError> {
         let _allowed = match verdict {
-            Verdict::Ack => None,
-            _ => Some(self.hand_backs.read().await),
+            Disposition::Ack => None,
+            _ => Some(self.nacks.read().await),
         };
         if self.is_gone() {
             return Err(SettleError::Gone);
@@ -98,9 +98,9 @@ impl Session {
         // A guard, so that the slot is freed even if this future is dropped.
         let _settling = Settling(self);
         let answer = match verdict {
-            Verdict::Ack => "+ACK".to_owned(),
-            Verdict::HandBack { delay } => nak(delay),
-            // `Verdict` is non-exhaustive, and redelivery is always safe.
+            Disposition::Ack => "+ACK".to_owned(),
+            Disposition::Nack { delay } => nak(delay),
+            // `Disposition` is non-exhaustive, and redelivery is always safe.
             _ => nak(None),
         };
         // A double ack: a plain one can be lost unnoticed.
@@ -130,7 +130,10 @@ impl Drop for Session {
 
 #[async_trait]
 impl Settle for Session {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         // All are sent before the first answer is waited for.
         let settling = verdicts
             .iter()

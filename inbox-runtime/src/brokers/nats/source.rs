@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
+    SourceError,
 };
 use serde_json::json;
 
@@ -19,7 +20,7 @@ use super::session::Session;
 use super::{assignment, message, unreadable};
 use crate::brokers::common::{id_options, sole_reader};
 
-const LONGEST_DELAY: Duration = Duration::from_secs(60);
+const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// A durable pull consumer of a JetStream stream as a source of messages; made by [`Nats::consumer`].
 ///
@@ -54,7 +55,7 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// At start-up and whenever the source is opened: stream and consumer exist; the consumer is a durable pull consumer
 /// with explicit acks and whole payloads; `max_ack_pending` is at least the prefetch; a [declared](Self::declare)
 /// consumer matches its declaration; and the inbox's retention outlasts the stream's `max_age` (see
-/// [`replay_window`](Self::replay_window)). `max_deliver` must exceed the handlers' `max_attempts` and is best
+/// [`redelivery_window`](Self::redelivery_window)). `max_deliver` must exceed the handlers' `max_attempts` and is best
 /// unlimited, because every crash uses up a delivery; with a limit, retries are delayed in memory or parked instead of
 /// handed back. Once per `ack_wait` the source checks whether the consumer was changed or recreated, and reopens if so.
 ///
@@ -70,8 +71,8 @@ pub struct JetStreamSource {
     declaration: Option<ConsumerDeclaration>,
     id_sources: Vec<IdSource>,
     is_extended: bool,
-    longest_delay: Duration,
-    replay_window: Option<Duration>,
+    max_delay: Duration,
+    redelivery_window: Option<Duration>,
     orders_by_subject: bool,
     /// The last assignment was lost, perhaps to a message that the client cannot read.
     was_lost: Arc<AtomicBool>,
@@ -92,8 +93,8 @@ impl Nats {
                 IdSource::Header(message::MESSAGE_ID.to_owned()),
             ],
             is_extended: true,
-            longest_delay: LONGEST_DELAY,
-            replay_window: None,
+            max_delay: MAX_DELAY,
+            redelivery_window: None,
             orders_by_subject: false,
             was_lost: Arc::default(),
         }
@@ -123,16 +124,16 @@ impl JetStreamSource {
     /// The longest retry delay that is left to the server; longer ones wait in memory or in the database. The default
     /// is a minute, because a delayed message counts towards `max_ack_pending`.
     #[must_use]
-    pub const fn longest_delay(mut self, delay: Duration) -> Self {
-        self.longest_delay = delay;
+    pub const fn max_delay(mut self, delay: Duration) -> Self {
+        self.max_delay = delay;
         self
     }
 
     /// Your promise of how far back the stream is ever replayed, by a new or reset consumer. Without it, the inbox's
     /// retention must outlast the stream's `max_age`.
     #[must_use]
-    pub const fn replay_window(mut self, window: Duration) -> Self {
-        self.replay_window = Some(window);
+    pub const fn redelivery_window(mut self, window: Duration) -> Self {
+        self.redelivery_window = Some(window);
         self
     }
 
@@ -221,9 +222,9 @@ impl Source for JetStreamSource {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
-            .longest_delay(self.longest_delay)
+            .max_delay(self.max_delay)
             // Towards `max_deliver`.
-            .counts_hand_backs(true)
+            .counts_nacks(true)
             .counts_deliveries(true)
             .settle_setting("ack_wait")
             .redelivery_setting("max_age")
@@ -268,12 +269,16 @@ impl Source for JetStreamSource {
         problems
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let connection = self.broker.connect().await?;
         let info = self.look_up(&connection, IfMissing::Assume).await?;
-        let capabilities = info.refine(self.capabilities(), self.is_extended, self.replay_window);
+        let capabilities = info.refine(
+            self.capabilities(),
+            self.is_extended,
+            self.redelivery_window,
+        );
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), needs);
-        let mut learned = Learned::new(capabilities).problems(problems);
+        let mut learned = BrokerInfo::new(capabilities).problems(problems);
         let ConsumerId { stream, name } = &self.consumer;
         let settings = info.discarding();
         if !settings.is_empty() {
@@ -294,8 +299,8 @@ impl Source for JetStreamSource {
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let connection = self.broker.connect().await?;
         let info = self.look_up(&connection, IfMissing::Create).await?;
-        // Checked again, because a caller need not have called `learn`.
-        let needs = Needs::new(prefetch, Duration::ZERO, 0);
+        // Checked again, because a caller need not have called `inspect`.
+        let needs = ConsumerLimits::new(prefetch, Duration::ZERO, 0);
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &needs);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
@@ -322,15 +327,15 @@ mod tests {
     #[test]
     fn a_source_says_what_jetstream_can_do() {
         let capabilities = source().capabilities();
-        assert_eq!(capabilities.longest_delay, Some(Duration::from_secs(60)));
-        assert!(capabilities.counts_hand_backs);
+        assert_eq!(capabilities.max_delay, Some(Duration::from_secs(60)));
+        assert!(capabilities.counts_nacks);
         assert!(!capabilities.orders_by_key);
         assert_eq!(capabilities.settle_window, None, "it is extended");
         assert_eq!(capabilities.redelivery_window, None, "not known yet");
         assert!(source().ordered_by_subject().capabilities().orders_by_key);
         let hour = Duration::from_secs(60 * 60);
         assert_eq!(
-            source().longest_delay(hour).capabilities().longest_delay,
+            source().max_delay(hour).capabilities().max_delay,
             Some(hour)
         );
         let plain = source().without_extension();

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicNackOptions};
 use lapin::{Channel, Connection, Consumer};
@@ -68,7 +68,10 @@ pub(super) fn new(
 #[async_trait]
 impl Settle for Session {
     /// Acks a contiguous prefix of the deliveries in one frame.
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         // Planned and queued under one lock: if frames of two calls were reordered, a multiple ack could settle a
         // delivery in flight, or name a settled tag.
         let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&verdicts, cx))).await;
@@ -101,7 +104,7 @@ impl Session {
     /// that spawns a task for each.)
     fn enqueue<'a>(
         &'a self,
-        verdicts: &[(SettleToken, Verdict)],
+        verdicts: &[(SettleToken, Disposition)],
         cx: &mut Context<'_>,
     ) -> Vec<(Vec<usize>, Queued<'a>)> {
         let mut unsettled = lock(&self.unsettled);
@@ -120,7 +123,7 @@ impl Session {
             Frame::Ack { tag, multiple } => {
                 Box::pin(self.channel.basic_ack(tag, BasicAckOptions { multiple }))
             }
-            Frame::HandBack { tag } => Box::pin(self.channel.basic_nack(tag, REQUEUE)),
+            Frame::Nack { tag } => Box::pin(self.channel.basic_nack(tag, REQUEUE)),
         }
     }
 

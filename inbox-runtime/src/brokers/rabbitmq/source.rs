@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
+    SourceError,
 };
 use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
@@ -165,7 +166,7 @@ impl RabbitMqSource {
             .is_some_and(|declaration| declaration.kind() == QueueKind::Quorum)
     }
 
-    async fn inspect(&self, connection: &lapin::Connection) -> Result<Queue, SourceError> {
+    async fn read_settings(&self, connection: &lapin::Connection) -> Result<Queue, SourceError> {
         let declared = self.declaration.clone();
         let expected = declared.unwrap_or(Declaration::new(QueueKind::Quorum));
         Queue::inspect(connection, &self.queue, &expected).await
@@ -183,7 +184,7 @@ impl RabbitMqSource {
     }
 
     /// What is wrong with the lowest delivery limit. One that others have set counts only if the `queue` drops by it.
-    fn limit_problem(&self, queue: Option<&Queue>, needs: &Needs) -> Option<String> {
+    fn limit_problem(&self, queue: Option<&Queue>, needs: &ConsumerLimits) -> Option<String> {
         let dropping = queue.filter(|queue| !queue.has_dead_letter_exchange());
         let found = dropping.and_then(Queue::delivery_limit);
         let declared = self
@@ -216,8 +217,8 @@ impl RabbitMqSource {
         connection: lapin::Connection,
         prefetch: NonZeroUsize,
     ) -> Result<Assignment, SourceError> {
-        // Checked again, because a caller need not have called `learn`.
-        let queue = self.inspect(&connection).await?;
+        // Checked again, because a caller need not have called `inspect`.
+        let queue = self.read_settings(&connection).await?;
         if let Some(problem) = queue.problem() {
             return Err(SourceError::new(problem));
         }
@@ -287,7 +288,7 @@ impl Source for RabbitMqSource {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
-            .counts_hand_backs(true)
+            .counts_nacks(true)
             .counts_deliveries(self.counts_deliveries())
             .settle_setting("consumer_timeout")
             .orders_by_key(self.orders_by_routing_key);
@@ -329,13 +330,13 @@ impl Source for RabbitMqSource {
         problems
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
-        let learned = Learned::new(self.capabilities());
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let learned = BrokerInfo::new(self.capabilities());
         // This much is known while the server is away.
         if let Some(problem) = self.limit_problem(None, needs) {
             return Ok(learned.problems([problem]));
         }
-        let queue = self.inspect(&self.broker.connect().await?).await?;
+        let queue = self.read_settings(&self.broker.connect().await?).await?;
         Ok(learned
             .warnings(queue.warnings())
             .problems(queue.problem())
@@ -389,8 +390,8 @@ mod tests {
     #[test]
     fn a_source_says_what_rabbitmq_can_do() {
         let capabilities = source().capabilities();
-        assert_eq!(capabilities.longest_delay, None);
-        assert!(capabilities.counts_hand_backs);
+        assert_eq!(capabilities.max_delay, None);
+        assert!(capabilities.counts_nacks);
         assert!(!capabilities.orders_by_key);
         assert!(!capabilities.counts_deliveries, "nobody said what it is");
         let quorum = source().declare(QueueKind::Quorum).capabilities();
@@ -467,7 +468,7 @@ mod tests {
 
     #[test]
     fn a_delivery_limit_below_the_attempts_is_refused_with_both_values() {
-        let needs = Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
+        let needs = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
         let declared = |limit: u32| {
             let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");
             source().declare(queue.delivery_limit(limit))

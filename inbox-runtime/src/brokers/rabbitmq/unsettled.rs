@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use inbox_core::{SettleToken, Verdict};
+use inbox_core::{Disposition, SettleToken};
 
 /// The unsettled deliveries of one channel.
 ///
@@ -28,7 +28,7 @@ pub(super) enum Frame {
         /// And everything unsettled before it.
         multiple: bool,
     },
-    HandBack {
+    Nack {
         tag: u64,
     },
 }
@@ -43,16 +43,16 @@ impl Unsettled {
     ///
     /// A multiple ack settles all earlier tags, and closes the channel if its own is settled. So it is used only for a
     /// prefix of the unsettled deliveries that this call acks entirely.
-    pub(super) fn settle(&mut self, verdicts: &[(SettleToken, Verdict)]) -> Vec<Planned> {
+    pub(super) fn settle(&mut self, verdicts: &[(SettleToken, Disposition)]) -> Vec<Planned> {
         let mut planned = Vec::new();
         let mut acked = BTreeMap::new();
         for (index, (token, verdict)) in verdicts.iter().enumerate() {
             let number = token.number();
-            if *verdict == Verdict::Ack {
+            if *verdict == Disposition::Ack {
                 acked.entry(number).or_insert(index);
             } else if let Some(tag) = self.tags.remove(&number) {
                 planned.push(Planned {
-                    frame: Frame::HandBack { tag },
+                    frame: Frame::Nack { tag },
                     verdicts: vec![index],
                 });
             }
@@ -83,19 +83,19 @@ impl Unsettled {
 mod tests {
     use super::*;
 
-    const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+    const NACK: Disposition = Disposition::Nack { delay: None };
 
-    fn call(verdicts: &[(u64, Verdict)]) -> Vec<(SettleToken, Verdict)> {
+    fn call(verdicts: &[(u64, Disposition)]) -> Vec<(SettleToken, Disposition)> {
         let verdicts = verdicts.iter();
         verdicts
             .map(|(number, verdict)| (SettleToken::new(*number), *verdict))
             .collect()
     }
 
-    fn acks(numbers: impl IntoIterator<Item = u64>) -> Vec<(SettleToken, Verdict)> {
+    fn acks(numbers: impl IntoIterator<Item = u64>) -> Vec<(SettleToken, Disposition)> {
         let numbers = numbers.into_iter();
         numbers
-            .map(|number| (SettleToken::new(number), Verdict::Ack))
+            .map(|number| (SettleToken::new(number), Disposition::Ack))
             .collect()
     }
 
@@ -158,11 +158,11 @@ mod tests {
     fn what_goes_back_goes_first() {
         let mut unsettled = delivered(3);
         let planned = unsettled.settle(&call(&[
-            (101, Verdict::Ack),
-            (102, HAND_BACK),
-            (103, Verdict::Ack),
+            (101, Disposition::Ack),
+            (102, NACK),
+            (103, Disposition::Ack),
         ]));
-        assert_eq!(frames(&planned), [Frame::HandBack { tag: 2 }, ack_up_to(3)]);
+        assert_eq!(frames(&planned), [Frame::Nack { tag: 2 }, ack_up_to(3)]);
         assert_eq!(planned[1].verdicts, [0, 2]);
     }
 
@@ -171,12 +171,12 @@ mod tests {
         let mut unsettled = delivered(2);
         assert_eq!(unsettled.settle(&acks([7, 103])), []);
         let planned = unsettled.settle(&call(&[
-            (101, Verdict::Ack),
-            (101, Verdict::Ack),
-            (7, HAND_BACK),
-            (101, HAND_BACK),
+            (101, Disposition::Ack),
+            (101, Disposition::Ack),
+            (7, NACK),
+            (101, NACK),
         ]));
-        assert_eq!(frames(&planned), [Frame::HandBack { tag: 1 }]);
+        assert_eq!(frames(&planned), [Frame::Nack { tag: 1 }]);
         assert_eq!(planned[0].verdicts, [3], "only one of them is carried out");
         assert_eq!(unsettled.settle(&acks([101])), []);
     }
@@ -192,7 +192,7 @@ mod tests {
         fn take(&mut self, frame: Frame) -> Vec<u64> {
             let (tag, multiple) = match frame {
                 Frame::Ack { tag, multiple } => (tag, multiple),
-                Frame::HandBack { tag } => (tag, false),
+                Frame::Nack { tag } => (tag, false),
             };
             let index = self.unacked.iter().position(|unacked| *unacked == tag);
             let index = index.unwrap_or_else(|| panic!("406: unknown delivery tag {tag}"));
@@ -232,11 +232,11 @@ mod tests {
                 }
                 let ended = random.usize(0..=in_flight.len().min(20));
                 let ended: Vec<(u64, u64)> = in_flight.drain(..ended).collect();
-                let verdicts: Vec<(u64, Verdict)> = ended
+                let verdicts: Vec<(u64, Disposition)> = ended
                     .iter()
                     .map(|(number, _)| {
-                        let hand_back = random.u8(..8) == 0;
-                        (*number, if hand_back { HAND_BACK } else { Verdict::Ack })
+                        let nack = random.u8(..8) == 0;
+                        (*number, if nack { NACK } else { Disposition::Ack })
                     })
                     .collect();
 
@@ -255,7 +255,7 @@ mod tests {
                     assert_eq!(settled, asked, "seed {seed}: {frame:?} of {verdicts:?}");
                     let acked = matches!(frame, Frame::Ack { .. });
                     for index in indices {
-                        assert_eq!(verdicts[*index].1 == Verdict::Ack, acked, "seed {seed}");
+                        assert_eq!(verdicts[*index].1 == Disposition::Ack, acked, "seed {seed}");
                     }
                     carried_out.extend(indices.iter().copied());
                 }
@@ -268,7 +268,7 @@ mod tests {
                 assert!(many.count() <= 1, "seed {seed}");
                 let acks = verdicts
                     .iter()
-                    .filter(|(_, verdict)| *verdict == Verdict::Ack);
+                    .filter(|(_, verdict)| *verdict == Disposition::Ack);
                 let prefix = ended.iter().any(|(_, tag)| Some(*tag) == first);
                 if prefix && acks.count() == ended.len() && is_run(&ended, &server) {
                     assert_eq!(planned.len(), 1, "seed {seed}: {verdicts:?}");

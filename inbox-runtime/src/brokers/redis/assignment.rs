@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::group::START;
 use super::message::Entry;
 use super::session::Session;
-use crate::brokers::common::{HAND_BACK, next_token};
+use crate::brokers::common::{NACK, next_token};
 
 /// The longest that a read blocks, and so the longest between two looks for leases that are over.
 const LONGEST_BLOCK: Duration = Duration::from_secs(5);
@@ -133,7 +133,7 @@ impl Deliveries for StreamDeliveries {
         {
             self.take(read);
         }
-        let untaken = self.ready.drain(..).map(|one| (one.token, HAND_BACK));
+        let untaken = self.ready.drain(..).map(|one| (one.token, NACK));
         self.session.settle(untaken.collect()).await;
     }
 }

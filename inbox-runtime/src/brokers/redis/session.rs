@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_core::{Settle, SettleError, SettleToken, Verdict};
+use inbox_core::{Disposition, Settle, SettleError, SettleToken};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
 use tokio::sync::{Notify, SetOnce};
@@ -72,11 +72,11 @@ impl Session {
         }
     }
 
-    async fn send(&self, acks: &[String], hand_backs: &[String]) -> RedisResult<()> {
+    async fn send(&self, acks: &[String], nacks: &[String]) -> RedisResult<()> {
         let (group, conn) = (&self.group, &mut self.conn.clone());
         group.ack(conn, acks).await?;
-        if !hand_backs.is_empty() {
-            group.set_idle(conn, hand_backs, group.lease).await?;
+        if !nacks.is_empty() {
+            group.set_idle(conn, nacks, group.lease).await?;
         }
         Ok(())
     }
@@ -84,20 +84,23 @@ impl Session {
 
 #[async_trait]
 impl Settle for Session {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
-        let (mut acks, mut hand_backs) = (Vec::new(), Vec::new());
-        let sort = |(token, verdict): (SettleToken, Verdict)| {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
+        let (mut acks, mut nacks) = (Vec::new(), Vec::new());
+        let sort = |(token, verdict): (SettleToken, Disposition)| {
             let id = self.leases().settle(token.number());
             let id = id.filter(|_| !self.is_gone()).ok_or(SettleError::Gone)?;
             match verdict {
-                Verdict::Ack => acks.push(id),
-                _ => hand_backs.push(id),
+                Disposition::Ack => acks.push(id),
+                _ => nacks.push(id),
             }
             Ok(())
         };
         let mut answers: Vec<_> = verdicts.into_iter().map(sort).collect();
-        let _settling = Settling(self, acks.len() + hand_backs.len());
-        if let Err(error) = self.send(&acks, &hand_backs).await {
+        let _settling = Settling(self, acks.len() + nacks.len());
+        if let Err(error) = self.send(&acks, &nacks).await {
             self.lose(error);
             answers.fill_with(|| Err(SettleError::Gone));
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
+    SourceError,
 };
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
@@ -117,11 +118,11 @@ impl RedisSource {
 
     id_options!("a CloudEvent's `source` and `id`, the field `message-id`.");
 
-    async fn inspect(&self, conn: &mut MultiplexedConnection) -> RedisResult<Learned> {
+    async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
         // It may be forbidden. A lost connection shows in the next command.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
-        let mut learned = Learned::new(self.capabilities())
+        let mut learned = BrokerInfo::new(self.capabilities())
             .problems(info.problem())
             .warnings(info.warning());
         if !self.group.exists(conn).await?
@@ -154,7 +155,7 @@ impl Source for RedisSource {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities::new()
-            .counts_hand_backs(false)
+            .counts_nacks(false)
             .counts_deliveries(true)
             .lease(self.group.lease)
     }
@@ -182,9 +183,9 @@ impl Source for RedisSource {
         problems
     }
 
-    async fn learn(&self, _needs: &Needs) -> Result<Learned, SourceError> {
+    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut conn = self.broker.connect(ANSWER_TIMEOUT).await?;
-        let learned = self.inspect(&mut conn).await;
+        let learned = self.read_settings(&mut conn).await;
         learned.map_err(|error| self.failed(&error))
     }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use aws_sdk_sqs::types::Message;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Settle, SettleError, SettleToken, SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -17,7 +17,7 @@ use super::broker::BATCH;
 use super::message::Reading;
 use super::receipts::Receipt;
 use super::session::Session;
-use crate::brokers::common::{HAND_BACK, lock, next_token};
+use crate::brokers::common::{NACK, lock, next_token};
 
 /// Polls at a time, under a backlog. An idle queue has one.
 const MOST_POLLS: usize = 16;
@@ -57,7 +57,10 @@ impl Drop for Open {
 
 #[async_trait]
 impl Settle for Open {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         self.0.settle(verdicts).await
     }
 
@@ -88,7 +91,7 @@ impl Deliveries for Receiver {
         self.received.close();
         let mut untaken = Vec::new();
         while let Ok(Ok(delivery)) = self.received.try_recv() {
-            untaken.push((delivery.token, HAND_BACK));
+            untaken.push((delivery.token, NACK));
         }
         self.open.settle(untaken).await;
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use inbox_core::{SettleError, SettleToken, SourceError, Verdict};
+use inbox_core::{Disposition, SettleError, SettleToken, SourceError};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -82,14 +82,14 @@ impl Session {
     /// An ack does not wait for its delete: that takes longer than most transactions, and its success proves nothing.
     pub(super) async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Verdict)>,
+        verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let mut answers = Vec::with_capacity(verdicts.len());
         let (mut acked, mut places, mut handed_back) = (Vec::new(), Vec::new(), Vec::new());
         for (token, verdict) in verdicts {
             answers.push(self.release(&token).map(|receipt| match verdict {
-                Verdict::Ack => acked.push(self.latest(receipt)),
-                Verdict::HandBack { delay } => {
+                Disposition::Ack => acked.push(self.latest(receipt)),
+                Disposition::Nack { delay } => {
                     places.push(answers.len());
                     handed_back.push((receipt, delay.unwrap_or_default()));
                 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, IdSource, Learned, Needs, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
+    SourceError,
 };
 
 use super::assignment;
@@ -19,7 +20,7 @@ use crate::brokers::common::{id_options, sole_reader};
 const LONGEST_WAIT: Duration = Duration::from_secs(20);
 
 /// Longer delays are parked: in SQS a message ages towards its deletion, and holds up its group.
-const LONGEST_DELAY: Duration = Duration::from_mins(1);
+const MAX_DELAY: Duration = Duration::from_mins(1);
 
 /// After so many receives the runtime hands a failed message back no more, whatever its `max_attempts`.
 const MOST_RECEIVES: u32 = 5;
@@ -142,7 +143,7 @@ impl SqsSource {
 
     fn capabilities_with(&self, visibility: Option<Duration>) -> Capabilities {
         let mut capabilities = Capabilities::new()
-            .longest_delay(LONGEST_DELAY)
+            .max_delay(MAX_DELAY)
             .counts_deliveries(true)
             .orders_by_key(is_fifo(&self.queue.url))
             .settle_setting("VisibilityTimeout");
@@ -209,7 +210,7 @@ impl Source for SqsSource {
         problems
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let settings = self.queue.settings().await?;
         let (detour, setting) = self.detour(settings.dead_letter_queue.as_deref()).await?;
         let visibility = self.visibility.unwrap_or(settings.visibility);
@@ -221,7 +222,7 @@ impl Source for SqsSource {
         capabilities.largest_payload = settings.largest_message;
         if settings.retention < Duration::from_hours(1) {
             // A message could expire while it waits for its next attempt.
-            capabilities.longest_delay = None;
+            capabilities.max_delay = None;
         }
 
         let mut problems = Vec::new();
@@ -242,7 +243,7 @@ impl Source for SqsSource {
                  are over: raise it above {attempts}, or lower the handlers' `max_attempts`"
             ));
         }
-        Ok(Learned::new(capabilities).problems(problems))
+        Ok(BrokerInfo::new(capabilities).problems(problems))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

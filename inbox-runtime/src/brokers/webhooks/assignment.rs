@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Deliveries, Delivery, Envelope, Reply, Settle, SettleError, SettleToken,
-    SourceError, Verdict,
+    Assignment, Deliveries, Delivery, Disposition, Envelope, Reply, Settle, SettleError,
+    SettleToken, SourceError,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -19,7 +19,7 @@ use crate::brokers::common::{lock, next_token};
 /// How long a request waits for the source to open: server and inbox start side by side.
 const OPENING: Duration = Duration::from_secs(1);
 
-type Outcome = (Verdict, Option<Reply>);
+type Outcome = (Disposition, Option<Reply>);
 
 /// The requests of one endpoint, by their tokens.
 #[derive(Default)]
@@ -163,7 +163,7 @@ impl Session {
         Arc::ptr_eq(request.slot.semaphore(), &self.slots)
     }
 
-    fn settle_one(&self, number: u64, verdict: Verdict) -> Result<(), SettleError> {
+    fn settle_one(&self, number: u64, verdict: Disposition) -> Result<(), SettleError> {
         let mut state = lock(&self.requests.state);
         let is_foreign = state
             .delivered
@@ -184,7 +184,10 @@ impl Session {
 
 #[async_trait]
 impl Settle for Session {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         verdicts
             .into_iter()
             .map(|(token, verdict)| self.settle_one(token.number(), verdict))
@@ -198,7 +201,7 @@ impl Settle for Session {
         }
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
+    fn is_revoked(&self, token: &SettleToken) -> bool {
         let state = lock(&self.requests.state);
         !state.delivered.contains_key(&token.number())
     }

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use inbox_core::{Answer, Peer, Reply, UnreadablePayload, Verdict};
+use inbox_core::{Disposition, Peer, Reply, UnreadablePayload};
 
 use super::scheme::BadSignature;
 
@@ -77,11 +77,11 @@ impl IntoResponse for Refusal {
 }
 
 /// The response to a request that the runtime has settled. Only an ack can make it a success.
-pub(super) fn settled(peer: Peer, verdict: Verdict, reply: Option<Reply>) -> Response {
+pub(super) fn settled(peer: Peer, verdict: Disposition, reply: Option<Reply>) -> Response {
     let delay = match (verdict, &reply) {
-        (Verdict::Ack, Some(Reply::Answer(answer))) => return answered(answer),
-        (Verdict::Ack, _) => return StatusCode::OK.into_response(),
-        (Verdict::HandBack { delay: Some(delay) }, _) => delay,
+        (Disposition::Ack, Some(Reply::Response(answer))) => return answered(answer),
+        (Disposition::Ack, _) => return StatusCode::OK.into_response(),
+        (Disposition::Nack { delay: Some(delay) }, _) => delay,
         _ => Duration::ZERO,
     };
     let refusal = match reply {
@@ -104,7 +104,7 @@ pub(super) fn settled(peer: Peer, verdict: Verdict, reply: Option<Reply>) -> Res
     refusal.into_response()
 }
 
-fn answered(answer: &Answer) -> Response {
+fn answered(answer: &inbox_core::Response) -> Response {
     let mut response = Response::builder().status(answer.status);
     for (name, value) in answer.headers.iter() {
         // The server frames the body: a wrong length would garble the connection.

@@ -51,7 +51,7 @@ impl Webhook {
     }
 
     /// An endpoint of your own API: a client that repeats its `Idempotency-Key` gets the first
-    /// [`Answer`](crate::Answer) again.
+    /// [`Response`](crate::Response) again.
     ///
     /// `caller` names who is asking, usually by an extension that your authentication middleware has set. `None` or an
     /// empty name is answered with 401. The name must be unique across tenants and the same on a repeat: an account's id,
@@ -187,8 +187,8 @@ impl Source for Webhook {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new()
             .peer(self.settings.peer())
-            .longest_delay(Duration::MAX)
-            .counts_hand_backs(false)
+            .max_delay(Duration::MAX)
+            .counts_nacks(false)
             .redelivery_window(self.settings.redelivery_window)
             .redelivery_setting("Webhook::redelivery_window")
             .largest_payload(self.settings.max_body as u64)

@@ -32,7 +32,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
                 ));
             } else if !has_client && candidate.requirements.needs_client() {
                 problems.push(format!(
-                    "{handler} returns an `Answer`, which nobody would get from source `{name}`; return `()`, or name \
+                    "{handler} returns a `Response`, which nobody would get from source `{name}`; return `()`, or name \
                      the endpoint of an API in `from`"
                 ));
             }

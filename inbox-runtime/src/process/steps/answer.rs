@@ -2,7 +2,7 @@
 //!
 //! The commit writes the answer into the claim. So after a crash there are both, or neither.
 
-use inbox_core::{Answer, InboxDatabase, Peer, Reply};
+use inbox_core::{InboxDatabase, Peer, Reply, Response};
 
 use crate::model::{Job, Retry};
 use crate::process::worker::{Failure, Group, Worker, send_back, statement};
@@ -12,22 +12,22 @@ const NO_CONTENT: u16 = 204;
 /// Keeps what the handler returned for the commit.
 pub(super) fn note<Db: InboxDatabase>(
     job: &mut Job<Db>,
-    answer: Option<Answer>,
+    answer: Option<Response>,
 ) -> Result<(), Failure> {
     if job.peer() != Peer::Client {
         return Ok(());
     }
-    let answer = answer.unwrap_or_else(|| Answer::new(NO_CONTENT));
+    let answer = answer.unwrap_or_else(|| Response::new(NO_CONTENT));
     if let Some(problem) = answer.problem() {
         return Err(Failure::bug(problem));
     }
-    job.reply = Some(Box::new(Reply::Answer(answer)));
+    job.reply = Some(Box::new(Reply::Response(answer)));
     Ok(())
 }
 
-pub(super) fn noted<Db: InboxDatabase>(group: &Group<Db>) -> Option<&Answer> {
+pub(super) fn noted<Db: InboxDatabase>(group: &Group<Db>) -> Option<&Response> {
     match group.members[0].job.reply.as_deref()? {
-        Reply::Answer(answer) => Some(answer),
+        Reply::Response(answer) => Some(answer),
         _ => None,
     }
 }
@@ -47,6 +47,6 @@ pub(super) async fn recall<Db: InboxDatabase>(
         );
         return Err(send_back(&mut member.job, Reply::Failed));
     };
-    member.job.reply = Some(Box::new(Reply::Answer(answer)));
+    member.job.reply = Some(Box::new(Reply::Response(answer)));
     Ok(())
 }

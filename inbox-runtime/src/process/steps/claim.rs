@@ -39,7 +39,7 @@ pub(crate) async fn claim<Db: InboxDatabase>(
     }
     // The claim may have waited out an outage. A client that has left by then may have paid another way.
     let first = &group.members[0].job;
-    if first.peer() == Peer::Client && first.is_void() {
+    if first.peer() == Peer::Client && first.is_revoked() {
         worker.roll_back(session).await;
         return Err(Retry::Requeue.into());
     }
@@ -129,7 +129,7 @@ async fn wait_for_permit<Db: InboxDatabase>(
         }
         group.permit = cx.unless_stopped(exclusive.shared()).await;
     }
-    if cx.stop.is_cancelled() || group.members[0].job.is_void() {
+    if cx.stop.is_cancelled() || group.members[0].job.is_revoked() {
         if let Some((session, _)) = worker.claimed_ahead.take() {
             worker.roll_back(session).await;
         }

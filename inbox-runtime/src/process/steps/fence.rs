@@ -4,7 +4,7 @@
 //! Here is what has to be proven, and what each answer says about the handler.
 
 use inbox_core::{
-    Answer, ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease,
+    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease, Response,
     Session,
 };
 use smallvec::SmallVec;
@@ -17,7 +17,7 @@ pub(crate) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
     /// Of the stored messages that it marks as done, which proves that it still has them.
     leases: Vec<Lease>,
-    answer: Option<&'a Answer>,
+    answer: Option<&'a Response>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
     has_counts: bool,

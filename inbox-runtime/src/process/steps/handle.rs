@@ -2,7 +2,7 @@
 //!
 //! A crash here rolls back claim and effect together.
 
-use inbox_core::{Answer, ErrorClass, InboxDatabase, Incoming, Session};
+use inbox_core::{ErrorClass, InboxDatabase, Incoming, Response, Session};
 use tracing::{Instrument as _, Span};
 
 use super::answer;
@@ -160,7 +160,7 @@ pub(crate) async fn call<Db: InboxDatabase>(
     handler: &Registered<Db>,
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
-) -> Result<Option<Answer>, Unhandled> {
+) -> Result<Option<Response>, Unhandled> {
     match messages {
         [one] if handler.spec.batch.is_none() => {
             let trace = cx.traces.current(&one.envelope().headers);

@@ -43,7 +43,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     worker: usize,
     mut job: Taken<Job<Db>>,
 ) -> Option<Work<Db>> {
-    if job.is_void() {
+    if job.is_revoked() {
         return None;
     }
     if !job.take_turn() {
@@ -103,7 +103,7 @@ fn offer<Db: InboxDatabase>(cx: &Context<Db>, group: &mut Group<Db>, job: Taken<
         && (job.ordering_key.is_some() == first.ordering_key.is_some()
             || handler.spec.batch.is_some())
         && !job.is_to_be_stored()
-        && !job.is_void();
+        && !job.is_revoked();
     if fits && let Ok(id) = job.id(handler.spec.id) {
         group.limit = limit;
         group.is_fresh &= job.is_fresh();

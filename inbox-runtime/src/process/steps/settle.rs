@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use inbox_core::{InboxDatabase, Peer};
 
 use crate::model::{Job, Retry, Status};
-use crate::process::worker::{Jobs, Worker, hand_back};
+use crate::process::worker::{Jobs, Worker, nack};
 use crate::wait::backoff::{LASTING, PAUSED, PAUSED_IN_THE_DATABASE};
 
 /// The longest delay for which a peer is kept waiting.
@@ -19,7 +19,7 @@ enum Next {
     /// It is due now, in another group.
     Requeue,
     /// It waits at its source.
-    HandBack(Option<Duration>),
+    Nack(Option<Duration>),
     /// It waits in memory, unsettled.
     Delay(Duration),
 }
@@ -31,7 +31,7 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
         match next(&job, cx.settings.longest_delay_in_memory) {
             Next::Ack => worker.unacked.push(job.release()),
             Next::Requeue => requeued.push(job),
-            Next::HandBack(delay) => handed_back.push((job.release(), delay)),
+            Next::Nack(delay) => handed_back.push((job.release(), delay)),
             Next::Delay(delay) => cx.delayed.push(job.release(), delay),
         }
     }
@@ -40,7 +40,7 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     }
     // Brokers come last, so that nothing in the queue waits for them.
     for (job, delay) in handed_back {
-        hand_back(vec![job], delay).await;
+        nack(vec![job], delay).await;
     }
     worker.unacked.ack_if_durable().await;
 }
@@ -52,11 +52,11 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         Status::Waiting { until, why } => (until, why),
     };
     if matches!(why, Retry::CutOff | Retry::Refused) {
-        return Next::HandBack(None);
+        return Next::Nack(None);
     }
     // Its time in hand keeps a paused consumer from racing through its backlog. Then it makes room for a good one.
     if why == Retry::Paused && job.receipt.stored.is_some() && job.receipt.at.elapsed() >= PAUSED {
-        return Next::HandBack(Some(PAUSED_IN_THE_DATABASE));
+        return Next::Nack(Some(PAUSED_IN_THE_DATABASE));
     }
     let delay = until.saturating_duration_since(Instant::now());
     // A request that is sent again knows nothing of earlier tries, so it would never find that a fault lasts.
@@ -65,11 +65,11 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         && job.uncounted_tries < LASTING
         && delay <= LONGEST_ON_THE_LINE;
     if job.broker_can_delay(delay, why) && !job.has_unwritten_state() && !is_probing {
-        return Next::HandBack(Some(delay));
+        return Next::Nack(Some(delay));
     }
     match job.time_left() {
         Duration::ZERO if why == Retry::Paused && job.must_be_acked() => Next::Requeue,
-        Duration::ZERO => Next::HandBack(None),
+        Duration::ZERO => Next::Nack(None),
         // A longer delay is waited in pieces, with a look at the delivery after each.
         left => Next::Delay(delay.min(left).min(longest_in_memory)),
     }

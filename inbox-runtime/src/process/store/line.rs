@@ -100,7 +100,7 @@ impl<Db: InboxDatabase> Line<Db> {
 
     /// The next messages, with different ids. Empty if none is due.
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
-        self.0.retain(|arrival| !arrival.job.is_void());
+        self.0.retain(|arrival| !arrival.job.is_revoked());
         let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
         let (mut most, mut bytes) = (None, 0);
         let joins = |Arrival { job, place }: &mut Arrival<Db>| {

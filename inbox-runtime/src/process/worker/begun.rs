@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::{
-    Answer, HandlerFuture, IdempotencyKey, InboxDatabase, Incoming, Session, StepAnswer,
+    HandlerFuture, IdempotencyKey, InboxDatabase, Incoming, Response, Session, StepAnswer,
     StepRequest, Steps, StepsTx,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
@@ -115,7 +115,7 @@ impl<Db: InboxDatabase> Begun<Db> {
         self,
         cx: &Context<Db>,
         mut session: Session<Db>,
-    ) -> Result<(Session<Db>, Result<Option<Answer>, Unhandled>), Failure> {
+    ) -> Result<(Session<Db>, Result<Option<Response>, Unhandled>), Failure> {
         let ended = match self.state {
             State::Failed(problem) => {
                 return Ok((session, Err(Unhandled::Failed(Failure::bug(problem)))));

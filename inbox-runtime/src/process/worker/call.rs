@@ -5,13 +5,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{Answer, CallError, FailureText, InboxDatabase, Session};
+use inbox_core::{CallError, FailureText, InboxDatabase, Response, Session};
 
 use super::abort::{Failure, FailureKind};
 use crate::model::Context;
 
 /// What a handler returns.
-pub(crate) type Returned = Result<Option<Answer>, CallError>;
+pub(crate) type Returned = Result<Option<Response>, CallError>;
 
 /// Why a user's code did not return.
 pub(crate) enum Interrupted {
@@ -60,7 +60,7 @@ pub(crate) fn judge<Db: InboxDatabase>(
     ended: Result<Returned, Interrupted>,
     session: &Session<Db>,
     messages: usize,
-) -> Result<Option<Answer>, Unhandled> {
+) -> Result<Option<Response>, Unhandled> {
     let panicked = |text| {
         Unhandled::Failed(Failure {
             cause: session.cause_of(None),

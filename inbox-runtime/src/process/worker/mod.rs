@@ -18,4 +18,4 @@ pub(super) use report::{
     statement, storing,
 };
 pub(super) use state::Worker;
-pub(crate) use verdicts::hand_back;
+pub(crate) use verdicts::nack;

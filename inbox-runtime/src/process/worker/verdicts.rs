@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{InboxDatabase, Settle, SettleToken, Verdict};
+use inbox_core::{Disposition, InboxDatabase, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use crate::model::{Context, Job, Receipt, Route};
@@ -15,14 +15,14 @@ use crate::observe::Step;
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Deliveries whose last job has ended.
-type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Verdict); 1]>;
+type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Disposition); 1]>;
 
 /// Acks and removes all `jobs`.
 pub(super) async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
     let closed = jobs.drain(..).filter_map(|mut job| {
         send_reply(&mut job);
-        let (receipt, verdict) = job.receipt.close(Verdict::Ack)?;
-        if verdict == Verdict::Ack {
+        let (receipt, verdict) = job.receipt.close(Disposition::Ack)?;
+        if verdict == Disposition::Ack {
             let id = job.envelope.id.as_deref().unwrap_or_default();
             cx.hook.reach(Step::BeforeAck, id);
         }
@@ -33,14 +33,11 @@ pub(super) async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<
 }
 
 /// Asks the sources to deliver these messages again. Returns how many jobs they are.
-pub(crate) async fn hand_back<Db: InboxDatabase>(
-    jobs: Vec<Job<Db>>,
-    delay: Option<Duration>,
-) -> usize {
+pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
     let count = jobs.len();
     let closed = jobs.into_iter().filter_map(|mut job| {
         send_reply(&mut job);
-        let (receipt, verdict) = job.receipt.close(Verdict::HandBack { delay })?;
+        let (receipt, verdict) = job.receipt.close(Disposition::Nack { delay })?;
         Some((job.route, receipt, verdict))
     });
     let closed = closed.collect();
@@ -73,7 +70,7 @@ async fn settle_all<Db: InboxDatabase>(closed: Closed<Db>) {
 }
 
 /// A verdict that gets lost does no harm: the message comes again, and its claim decides.
-async fn send(source: &str, settle: &dyn Settle, verdicts: Vec<(SettleToken, Verdict)>) {
+async fn send(source: &str, settle: &dyn Settle, verdicts: Vec<(SettleToken, Disposition)>) {
     let asked = verdicts.len();
     let settling = AssertUnwindSafe(settle.settle(verdicts)).catch_unwind();
     let answers = match tokio::time::timeout(SETTLE_LIMIT, settling).await {

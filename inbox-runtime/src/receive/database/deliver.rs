@@ -29,8 +29,8 @@ impl<Db: InboxDatabase> Deliverer<Db> {
     ) -> Self {
         // The row itself waits, however long, and nobody counts.
         let capabilities = Capabilities::new()
-            .longest_delay(Duration::MAX)
-            .counts_hand_backs(false);
+            .max_delay(Duration::MAX)
+            .counts_nacks(false);
         let routes = routes.map(|route| Arc::new(route.with(capabilities.clone())));
         Self {
             routes: routes.map(|route| (route.source.clone(), route)).collect(),

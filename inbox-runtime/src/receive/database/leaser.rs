@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use inbox_core::{
-    ErrorClass, FailureText, InboxDatabase, Isolation, Lease, LeaseTerms, Session,
-    TransactionOptions, Turn, Verdict,
+    Disposition, ErrorClass, FailureText, InboxDatabase, Isolation, Lease, LeaseTerms, Session,
+    TransactionOptions, Turn,
 };
 
 use super::deliver::Deliverer;
@@ -187,16 +187,16 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    fn note(&mut self, row: &Stored, verdict: Verdict) {
+    fn note(&mut self, row: &Stored, verdict: Disposition) {
         let write = match verdict {
-            Verdict::HandBack { delay } => Some(Write::Release(delay)),
+            Disposition::Nack { delay } => Some(Write::Release(delay)),
             _ if row.is_done.load(Relaxed) => None,
             // A dead letter has ended its lease already, and stays as it is.
             _ if row.is_kept => Some(Write::MarkDone),
             _ => Some(Write::Remove),
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
-        if let (Verdict::Ack, Some(consumer), Some(aggregate)) =
+        if let (Disposition::Ack, Some(consumer), Some(aggregate)) =
             (verdict, row.consumer.clone(), row.aggregate.clone())
         {
             let row = row.lease.row;

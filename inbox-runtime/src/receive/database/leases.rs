@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_core::{InboxDatabase, Lease, Settle, SettleError, SettleToken, Verdict};
+use inbox_core::{Disposition, InboxDatabase, Lease, Settle, SettleError, SettleToken};
 
 use super::window::Window;
 use crate::model::{Context, Stored};
@@ -26,7 +26,7 @@ struct State {
     last_token: u64,
     /// One for each lane.
     windows: Vec<Window>,
-    verdicts: Vec<(Arc<Stored>, Verdict)>,
+    verdicts: Vec<(Arc<Stored>, Disposition)>,
     write_at: Option<Instant>,
 }
 
@@ -121,7 +121,7 @@ impl<Db: InboxDatabase> Leases<Db> {
                 state.windows[lane].close();
                 state
                     .verdicts
-                    .push((held.row, Verdict::HandBack { delay: None }));
+                    .push((held.row, Disposition::Nack { delay: None }));
             }
         }
     }
@@ -131,7 +131,7 @@ impl<Db: InboxDatabase> Leases<Db> {
         self.lock().write_at
     }
 
-    pub(super) fn take_verdicts(&self) -> Vec<(Arc<Stored>, Verdict)> {
+    pub(super) fn take_verdicts(&self) -> Vec<(Arc<Stored>, Disposition)> {
         let mut state = self.lock();
         state.write_at = None;
         std::mem::take(&mut state.verdicts)
@@ -144,14 +144,18 @@ impl<Db: InboxDatabase> Leases<Db> {
 
 #[async_trait]
 impl<Db: InboxDatabase> Settle for Leases<Db> {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let (mut state, now) = (self.lock(), Instant::now());
         for (token, verdict) in &verdicts {
             let Some(Held { row, lane, .. }) = state.remove(token) else {
                 continue;
             };
             let before = state.write_at;
-            if *verdict != Verdict::Ack || !row.is_done.load(Relaxed) || row.aggregate.is_some() {
+            if *verdict != Disposition::Ack || !row.is_done.load(Relaxed) || row.aggregate.is_some()
+            {
                 state.verdicts.push((row, *verdict));
                 state.write_at.get_or_insert(now + GATHER);
             }
@@ -166,7 +170,7 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
         verdicts.iter().map(|_| Ok(())).collect()
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
+    fn is_revoked(&self, token: &SettleToken) -> bool {
         let mut state = self.lock();
         let is_lost = state.held.get_mut(&token.number()).is_none_or(|held| {
             held.is_started = true;

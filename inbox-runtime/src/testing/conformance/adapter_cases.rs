@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Envelope, SettleToken, Verdict};
+use inbox_core::{BoxError, Disposition, Envelope, SettleToken};
 use tokio::time::Instant;
 
 use super::ensure::{Checked, ensure, ensure_eq};
@@ -12,7 +12,7 @@ use super::queue::{Opened, QUIET, Queue, Taken};
 use super::rig::{Rig, Setup};
 use crate::testing::patience::Patience;
 
-const AT_ONCE: Verdict = Verdict::HandBack { delay: None };
+const AT_ONCE: Disposition = Disposition::Nack { delay: None };
 
 fn ids(taken: &[Taken]) -> Vec<&str> {
     taken.iter().map(|one| one.id.as_str()).collect()
@@ -93,7 +93,7 @@ pub(super) async fn unsettled_comes_again<R: Rig>() -> Checked {
         "`m-1` was acked and came again: {:?}",
         ids(&again)
     );
-    second.settle_all(again, Verdict::Ack).await?;
+    second.settle_all(again, Disposition::Ack).await?;
     ensure_silent(&mut second, "all are acked").await?;
     drop(second);
     queue.ensure_empty().await
@@ -130,7 +130,7 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
         for id in group {
             together.push(pick(&mut taken, id)?);
         }
-        first.settle_all(together, Verdict::Ack).await?;
+        first.settle_all(together, Disposition::Ack).await?;
     }
     drop((taken, first));
 
@@ -147,11 +147,11 @@ pub(super) async fn any_order<R: Rig>() -> Checked {
             "before `m-3` all is acked, and {acked:?} came again"
         );
         let rest = drain(&mut second).await?;
-        second.settle_all(rest, Verdict::Ack).await?;
+        second.settle_all(rest, Disposition::Ack).await?;
     } else {
         ensure!(acked.is_empty(), "{acked:?} were acked and came again");
     }
-    second.settle_all(again, Verdict::Ack).await?;
+    second.settle_all(again, Disposition::Ack).await?;
     drop(second);
     queue.ensure_empty().await
 }
@@ -176,7 +176,7 @@ pub(super) async fn settled_once<R: Rig>() -> Checked {
     let number = one.delivery.token.number();
     first.ack(one).await?;
     // The type prevents a second settle. A forged one may get any answer, but must not settle another delivery.
-    for verdict in [Verdict::Ack, AT_ONCE] {
+    for verdict in [Disposition::Ack, AT_ONCE] {
         let _ = first
             .settle(vec![(SettleToken::new(number), verdict)])
             .await?;
@@ -184,7 +184,7 @@ pub(super) async fn settled_once<R: Rig>() -> Checked {
     let unknown = taken.iter().map(|one| one.delivery.token.number()).max();
     let unknown = unknown.unwrap_or_default().saturating_add(1_000_000);
     let answers = first
-        .settle(vec![(SettleToken::new(unknown), Verdict::Ack)])
+        .settle(vec![(SettleToken::new(unknown), Disposition::Ack)])
         .await?;
     ensure!(
         answers.iter().all(Result::is_err),
@@ -202,7 +202,7 @@ pub(super) async fn settled_once<R: Rig>() -> Checked {
         "`m-1` and `m-2` were acked, and this came again: {:?}",
         ids(&again)
     );
-    second.settle_all(again, Verdict::Ack).await?;
+    second.settle_all(again, Disposition::Ack).await?;
     drop(second);
     queue.ensure_empty().await
 }
@@ -236,14 +236,14 @@ pub(super) async fn stale_tokens<R: Rig>() -> Checked {
             continue;
         }
         let _ = second
-            .settle(vec![(SettleToken::new(number), Verdict::Ack)])
+            .settle(vec![(SettleToken::new(number), Disposition::Ack)])
             .await?;
     }
     drop((again, second));
 
     let mut third = queue.open(2).await?;
     let again = third.take_ids(&left).await?;
-    third.settle_all(again, Verdict::Ack).await?;
+    third.settle_all(again, Disposition::Ack).await?;
     drop(third);
     queue.ensure_empty().await
 }
@@ -259,7 +259,7 @@ pub(super) async fn handed_back<R: Rig>() -> Checked {
     let three = pick(&mut taken, "m-3")?;
     let verdicts = vec![
         (one.delivery.token, AT_ONCE),
-        (three.delivery.token, Verdict::Ack),
+        (three.delivery.token, Disposition::Ack),
         (two.delivery.token, AT_ONCE),
     ];
     for (answer, what) in first
@@ -274,26 +274,26 @@ pub(super) async fn handed_back<R: Rig>() -> Checked {
     drop((taken, first));
     let mut second = queue.open(3).await?;
     let again = second.take_ids(&["m-1", "m-2"]).await?;
-    second.settle_all(again, Verdict::Ack).await?;
+    second.settle_all(again, Disposition::Ack).await?;
     let rest = drain(&mut second).await?;
     if !queue.capabilities().acks_in_order {
         ensure!(rest.is_empty(), "{:?} was acked and came again", ids(&rest));
     }
-    second.settle_all(rest, Verdict::Ack).await?;
+    second.settle_all(rest, Disposition::Ack).await?;
     drop(second);
     queue.ensure_empty().await
 }
 
 pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
-    let longest = queue.capabilities().longest_delay.unwrap_or_default();
+    let longest = queue.capabilities().max_delay.unwrap_or_default();
     let delay = longest.min(Duration::from_secs(2));
     queue.rig.publish(&orders(["m-1"])).await?;
     let mut opened = queue.open(2).await?;
     let one = opened.next().await?;
     let before = Instant::now();
     opened
-        .settle_all([one], Verdict::HandBack { delay: Some(delay) })
+        .settle_all([one], Disposition::Nack { delay: Some(delay) })
         .await?;
     // Others pass meanwhile.
     queue.rig.publish(&orders(["m-2"])).await?;
@@ -359,7 +359,7 @@ pub(super) async fn within_the_prefetch<R: Rig>() -> Checked {
         taken.push(next.map_err(|error| format!("{settled} of four were settled: {error}"))?);
     }
     ensure_silent(&mut opened, "all are delivered").await?;
-    opened.settle_all(taken, Verdict::Ack).await?;
+    opened.settle_all(taken, Disposition::Ack).await?;
     drop(opened);
     queue.ensure_empty().await
 }
@@ -420,7 +420,7 @@ pub(super) async fn stopped<R: Rig>() -> Checked {
     opened.stop().await?;
     ensure_silent(&mut opened, "it was stopped").await?;
     let done: Vec<String> = taken.iter().map(|one| one.id.clone()).collect();
-    opened.settle_all(taken, Verdict::Ack).await?;
+    opened.settle_all(taken, Disposition::Ack).await?;
     drop(opened);
 
     let mut next = queue.open(6).await?;
@@ -430,7 +430,7 @@ pub(super) async fn stopped<R: Rig>() -> Checked {
         "{done:?} were acked after the stop, and this comes: {:?}",
         ids(&rest)
     );
-    next.settle_all(rest, Verdict::Ack).await?;
+    next.settle_all(rest, Disposition::Ack).await?;
     drop(next);
     queue.ensure_empty().await
 }

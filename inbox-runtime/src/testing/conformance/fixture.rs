@@ -1,6 +1,6 @@
 //! An application around a case's queue: inbox, handlers and ledger.
 
-use inbox_core::{BoxError, Peer, Verdict};
+use inbox_core::{BoxError, Disposition, Peer};
 
 use super::ensure::Checked;
 use super::handlers::{Probe, Running, inbox, orders};
@@ -126,7 +126,7 @@ impl<R: Rig> Fixture<R> {
 
 /// Whether there is a verdict on every delivery.
 fn is_all_settled(record: &Record) -> bool {
-    let verdicts = record.acks().len() + record.hand_backs();
+    let verdicts = record.acks().len() + record.nacks();
     let is_delivery = |event: &&Event| matches!(event, Event::Delivered { .. });
     verdicts >= record.events().iter().filter(is_delivery).count()
 }
@@ -136,7 +136,7 @@ fn is_last_acked(events: &[Event], id: &str) -> bool {
     let last = |wanted: &dyn Fn(&Event) -> bool| events.iter().rposition(wanted);
     let delivered = last(&|event| matches!(event, Event::Delivered { id: of, .. } if of == id));
     let acked = last(
-        &|event| matches!(event, Event::Settled { id: of, verdict: Verdict::Ack, done: true, .. } if of == id),
+        &|event| matches!(event, Event::Settled { id: of, verdict: Disposition::Ack, done: true, .. } if of == id),
     );
     acked > delivered
 }

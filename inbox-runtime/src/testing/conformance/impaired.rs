@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Learned, Needs, Reply,
-    Settle, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+    IdFrom, IdSource, Reply, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use tokio::sync::Notify;
 
@@ -42,8 +42,8 @@ impl<S: Source> Source for LosesAck<S> {
         self.source.problems()
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
-        self.source.learn(needs).await
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        self.source.inspect(needs).await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -111,7 +111,10 @@ struct LosesAckSettle {
 
 #[async_trait]
 impl Settle for LosesAckSettle {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let number = self.token.get().copied();
         let is_it = |token: &SettleToken| Some(token.number()) == number;
         if verdicts.iter().any(|(token, _)| is_it(token))
@@ -134,8 +137,8 @@ impl Settle for LosesAckSettle {
         self.is_gone.load(Ordering::SeqCst) || self.settle.is_gone()
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
-        self.is_gone() || self.settle.is_void(token)
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        self.is_gone() || self.settle.is_revoked(token)
     }
 }
 

@@ -54,12 +54,8 @@ pub(super) async fn retried<R: Rig>() -> Checked {
     for id in ["later-1", "later-2"] {
         ensure_eq!(app.probe.entered(id), 2, "runs of `{id}`");
     }
-    if app.queue.capabilities().longest_delay.is_none() {
-        ensure_eq!(
-            record.hand_backs(),
-            0,
-            "hand-backs to a broker without delays"
-        );
+    if app.queue.capabilities().max_delay.is_none() {
+        ensure_eq!(record.nacks(), 0, "hand-backs to a broker without delays");
     }
     app.ensure_billed_once(ids).await
 }

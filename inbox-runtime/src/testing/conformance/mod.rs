@@ -19,7 +19,7 @@
 //!
 //! use async_trait::async_trait;
 //! use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run, suite};
-//! use inbox_runtime::adapter::{Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source, SourceError, Verdict};
+//! use inbox_runtime::adapter::{Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source, SourceError, Disposition};
 //! use inbox_runtime::brokers::IdSource;
 //! use inbox_runtime::{BoxError, Envelope};
 //! use tokio::sync::watch;
@@ -39,7 +39,7 @@
 //!     }
 //!
 //!     fn capabilities(&self) -> Capabilities {
-//!         Capabilities::new().counts_hand_backs(false)
+//!         Capabilities::new().counts_nacks(false)
 //!     }
 //!
 //!     fn id_sources(&self) -> Vec<IdSource> {
@@ -83,8 +83,8 @@
 //!         Some(Delivery::new(envelope, SettleToken::new(number)))
 //!     }
 //!
-//!     fn end(&self, message: Envelope, verdict: Verdict) {
-//!         if verdict != Verdict::Ack {
+//!     fn end(&self, message: Envelope, verdict: Disposition) {
+//!         if verdict != Disposition::Ack {
 //!             self.broker.ready.lock().unwrap().push_front(message);
 //!         }
 //!         self.broker.unsettled.fetch_sub(1, Ordering::SeqCst);
@@ -96,7 +96,7 @@
 //! impl Drop for Subscription {
 //!     fn drop(&mut self) {
 //!         for (_, message) in std::mem::take(&mut *self.in_flight.lock().unwrap()).into_iter().rev() {
-//!             self.end(message, Verdict::HandBack { delay: None });
+//!             self.end(message, Disposition::Nack { delay: None });
 //!         }
 //!     }
 //! }
@@ -125,8 +125,8 @@
 //!
 //! #[async_trait]
 //! impl Settle for Subscription {
-//!     async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
-//!         let settle = |(token, verdict): (SettleToken, Verdict)| {
+//!     async fn settle(&self, verdicts: Vec<(SettleToken, Disposition)>) -> Vec<Result<(), SettleError>> {
+//!         let settle = |(token, verdict): (SettleToken, Disposition)| {
 //!             let message = self.in_flight.lock().unwrap().remove(&token.number());
 //!             self.end(message.ok_or(SettleError::Gone)?, verdict);
 //!             Ok(())

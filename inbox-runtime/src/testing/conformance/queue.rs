@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::{
-    Assignment, BoxError, Capabilities, Deliveries, Delivery, IdFrom, IdSource, Settle,
-    SettleError, SettleToken, Source, Verdict,
+    Assignment, BoxError, Capabilities, Deliveries, Delivery, Disposition, IdFrom, IdSource,
+    Settle, SettleError, SettleToken, Source,
 };
 
 use super::rig::{Ability, Rig, Setup};
@@ -186,7 +186,7 @@ impl Opened {
 
     pub(super) async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Verdict)>,
+        verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Result<Vec<Result<(), SettleError>>, BoxError> {
         let asked = verdicts.len();
         let settling = self.settle.settle(verdicts);
@@ -203,7 +203,7 @@ impl Opened {
     pub(super) async fn settle_all(
         &self,
         deliveries: impl IntoIterator<Item = Taken>,
-        verdict: Verdict,
+        verdict: Disposition,
     ) -> Result<(), BoxError> {
         let mut ids = Vec::new();
         let mut verdicts = Vec::new();
@@ -218,6 +218,6 @@ impl Opened {
     }
 
     pub(super) async fn ack(&self, taken: Taken) -> Result<(), BoxError> {
-        self.settle_all([taken], Verdict::Ack).await
+        self.settle_all([taken], Disposition::Ack).await
     }
 }

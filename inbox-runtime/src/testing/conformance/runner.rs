@@ -31,7 +31,7 @@ impl Case {
             _ => return Ok(None),
         };
         let missing = match self {
-            Self::Delayed if capabilities.longest_delay.is_none() => "no native delays",
+            Self::Delayed if capabilities.max_delay.is_none() => "no native delays",
             Self::Counted if !capabilities.counts_deliveries => "no counter of deliveries",
             Self::Lease if capabilities.lease.is_none() => "no lease that the adapter extends",
             Self::Window if capabilities.settle_window.is_none() => "no settle window",

@@ -14,7 +14,7 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, environment, eventually, mysql_pool, order,
     unique,
 };
-use inbox_runtime::adapter::Needs;
+use inbox_runtime::adapter::ConsumerLimits;
 use inbox_runtime::brokers::{Endpoint, Kafka, MemoryBroker, Nats, QueueKind, RabbitMq, Redis};
 use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
 use serde_json::json;
@@ -219,9 +219,9 @@ mod slow {
         let rotate = async {
             block_in_place(|| server.restart_with("KAFKA_EXTRA_CONF", wanting("hunter3")));
             // The client itself does not tell this from a broker that is away.
-            let needs = Needs::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
+            let needs = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
             let (asked, opened) =
-                tokio::join!(source.learn(&needs), source.open(NonZeroUsize::MIN));
+                tokio::join!(source.inspect(&needs), source.open(NonZeroUsize::MIN));
             for told in [
                 asked.unwrap_err().to_string(),
                 opened.unwrap_err().to_string(),

@@ -5,7 +5,9 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Assignment, Delivery, Settle, SettleError, SettleToken, Source as _, Verdict};
+use inbox_core::{
+    Assignment, Delivery, Disposition, Settle, SettleError, SettleToken, Source as _,
+};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::settle_frames::{SettleFrame, SettleFrames};
@@ -16,7 +18,7 @@ use inbox_runtime::testing::Patience;
 use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+const NACK: Disposition = Disposition::Nack { delay: None };
 
 /// A queue with messages m-1, m-2, .. all delivered, and one more that stays in flight; the connection between broker and
 /// adapter in view.
@@ -54,14 +56,14 @@ impl Scene {
         }
     }
 
-    fn verdicts(&mut self, verdicts: &[(usize, Verdict)]) -> Vec<(SettleToken, Verdict)> {
+    fn verdicts(&mut self, verdicts: &[(usize, Disposition)]) -> Vec<(SettleToken, Disposition)> {
         let verdicts = verdicts.iter();
         verdicts
             .map(|(n, verdict)| (self.tokens[n - 1].take().expect("settled once"), *verdict))
             .collect()
     }
 
-    async fn settle(&mut self, verdicts: &[(usize, Verdict)], expected: &[SettleFrame]) {
+    async fn settle(&mut self, verdicts: &[(usize, Disposition)], expected: &[SettleFrame]) {
         let asked = self.verdicts(verdicts);
         let answers = self.assignment.settle.settle(asked).await;
         assert_eq!(answers.len(), verdicts.len());
@@ -72,7 +74,7 @@ impl Scene {
     }
 
     async fn ack(&mut self, messages: &[usize], expected: &[SettleFrame]) {
-        let acks: Vec<_> = messages.iter().map(|n| (*n, Verdict::Ack)).collect();
+        let acks: Vec<_> = messages.iter().map(|n| (*n, Disposition::Ack)).collect();
         self.settle(&acks, expected).await;
     }
 
@@ -98,7 +100,7 @@ impl Scene {
         // What came after these lay in the client's buffer and went back.
         let taken = u64::try_from(self.tokens.len()).unwrap();
         let mut frames = self.frames.take();
-        frames.retain(|frame| !matches!(frame, SettleFrame::HandBack(tag) if *tag > taken));
+        frames.retain(|frame| !matches!(frame, SettleFrame::Nack(tag) if *tag > taken));
         assert_eq!(frames, [], "more frames than were expected");
         self.tap.cut();
         // All that a lost channel had comes back in one step, the last message with it.
@@ -145,15 +147,15 @@ async fn what_is_in_flight_is_not_acked_with_what_came_after_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn work_that_ends_out_of_order_is_acked_once_each() {
-    use SettleFrame::{Ack, AckUpTo, HandBack};
+    use SettleFrame::{Ack, AckUpTo, Nack};
     let mut scene = Scene::with(12).await;
     scene.ack(&[3], &[Ack(3)]).await;
     scene.ack(&[5, 2], &[Ack(2), Ack(5)]).await;
     // 2 and 3 are settled: a frame that ended there would close the channel.
     scene.ack(&[1], &[Ack(1)]).await;
     scene.ack(&[6, 4], &[AckUpTo(6)]).await;
-    let asked = [(7, Verdict::Ack), (8, HAND_BACK), (9, Verdict::Ack)];
-    scene.settle(&asked, &[HandBack(8), AckUpTo(9)]).await;
+    let asked = [(7, Disposition::Ack), (8, NACK), (9, Disposition::Ack)];
+    scene.settle(&asked, &[Nack(8), AckUpTo(9)]).await;
     scene.ack(&[11], &[Ack(11)]).await;
     scene.comes_again([8, 10, 12]).await;
 }
@@ -161,7 +163,7 @@ async fn work_that_ends_out_of_order_is_acked_once_each() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     let mut scene = Scene::with(4).await;
-    let old = scene.verdicts(&[(1, Verdict::Ack), (2, Verdict::Ack), (3, HAND_BACK)]);
+    let old = scene.verdicts(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
     scene.tap.cut();
     let lost = Arc::clone(&scene.assignment.settle);
     eventually("the loss is known", || async { lost.is_gone() }).await;
@@ -184,7 +186,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     let acks = tokens
         .into_iter()
         .take(4)
-        .map(|token| (token, Verdict::Ack))
+        .map(|token| (token, Disposition::Ack))
         .collect();
     for answer in assignment.settle.settle(acks).await {
         answer.unwrap();
@@ -202,7 +204,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
     const WORKERS: usize = 8;
     let mut scene = Scene::with(MESSAGES).await;
     let stays_in_flight = |n: usize| n.is_multiple_of(97);
-    let mut calls: Vec<Vec<Vec<(SettleToken, Verdict)>>> =
+    let mut calls: Vec<Vec<Vec<(SettleToken, Disposition)>>> =
         (0..WORKERS).map(|_| Vec::new()).collect();
     let mut n = 1;
     while n <= MESSAGES {
@@ -210,7 +212,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
         let together = 1 + (n * 7) % 5;
         let asked: Vec<_> = (n..n + together)
             .filter(|n| *n <= MESSAGES && !stays_in_flight(*n))
-            .map(|n| (n, Verdict::Ack))
+            .map(|n| (n, Disposition::Ack))
             .collect();
         n += together;
         let worker = n % WORKERS;

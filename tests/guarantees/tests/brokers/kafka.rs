@@ -17,7 +17,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, unique,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
@@ -690,7 +690,7 @@ async fn a_commit_that_the_broker_refuses_is_sent_again() {
     // The broker that is asked for the retention does not know how to answer.
     let source = topic
         .source()
-        .replay_window(Duration::from_secs(60))
+        .redelivery_window(Duration::from_secs(60))
         .largest_payload(1_000_000)
         .set("partition.assignment.strategy", "range");
     let (builder, record) = inbox(&sandbox, &scene, source);
@@ -767,8 +767,8 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
     for _ in 0..3 {
         tokens.push(assignment.deliveries.next().await.unwrap().unwrap().token);
     }
-    let hand_back = Verdict::HandBack { delay: None };
-    let verdicts = [Verdict::Ack, hand_back, Verdict::Ack];
+    let nack = Disposition::Nack { delay: None };
+    let verdicts = [Disposition::Ack, nack, Disposition::Ack];
     let answers = assignment
         .settle
         .settle(tokens.into_iter().zip(verdicts).collect())
@@ -788,7 +788,10 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
         Some("m-3"),
         "nothing else comes again"
     );
-    let verdicts = vec![(again.token, Verdict::Ack), (new.token, Verdict::Ack)];
+    let verdicts = vec![
+        (again.token, Disposition::Ack),
+        (new.token, Disposition::Ack),
+    ];
     assignment.settle.settle(verdicts).await;
     assignment.deliveries.stop().await;
     assert_eq!(topic.committed().await, [4]);
@@ -816,7 +819,7 @@ async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
     let (builder, _) = inbox(
         &sandbox,
         &Scene::new(),
-        topic.source().replay_window(7 * day),
+        topic.source().redelivery_window(7 * day),
     );
     builder.build().await.unwrap();
     let compacted = TestTopic::on(&brokers, 1, &[("cleanup.policy", "compact")]).await;
@@ -908,7 +911,7 @@ async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
     assert!(got.published_at.is_some());
     assignment
         .settle
-        .settle(vec![(first.token, Verdict::Ack)])
+        .settle(vec![(first.token, Disposition::Ack)])
         .await;
     let event = assignment
         .deliveries
@@ -949,7 +952,7 @@ mod slow {
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(topic.committed().await, [0, 0]);
         assert!(record.acks().is_empty());
-        assert_eq!(record.hand_backs(), 0);
+        assert_eq!(record.nacks(), 0);
 
         tokio::task::block_in_place(|| server.again());
         topic.until_committed().await;

@@ -4,7 +4,7 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_core::{Learned, Needs, Publisher as _, Source};
+use inbox_core::{BrokerInfo, ConsumerLimits, Publisher as _, Source};
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::proxy::FaultProxy;
@@ -14,7 +14,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, unique, workers,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
 use inbox_runtime::testing::{Patience, Step};
 use inbox_runtime::{
@@ -169,7 +169,7 @@ on_each_database! {
         assert_eq!(record.opened().1, 2);
         running.stop().await;
         stream.until_all_acked().await;
-        assert_eq!(record.hand_backs(), 0);
+        assert_eq!(record.nacks(), 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +247,7 @@ on_each_database! {
             assert!(waited >= at_least, "wait {n} was {waited:?}, not {at_least:?}");
         }
         assert_eq!(record.acks().last().unwrap().0, "fails-thrice-1", "the others go on");
-        assert_eq!(record.hand_backs(), 3);
+        assert_eq!(record.nacks(), 3);
         assert_eq!(record.deliveries("fails-thrice-1"), 4);
         sandbox.assert_stored_once("fails-thrice-1").await;
         assert_eq!(sandbox.ledger_total().await, 21);
@@ -270,7 +270,7 @@ on_each_database! {
         assert_eq!(Db::number(&sandbox.pool, parked).await, 1);
         assert_eq!(sandbox.attempts("later-1").await, 1);
         assert_eq!(sandbox.ledger_total().await, 0);
-        assert_eq!(record.hand_backs(), 0);
+        assert_eq!(record.nacks(), 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -367,7 +367,7 @@ on_each_database! {
             tokens.push(next.expect("not handed back").unwrap().unwrap().token);
         }
         other.deliveries.stop().await;
-        let back = tokens.into_iter().map(|token| (token, Verdict::HandBack { delay: None }));
+        let back = tokens.into_iter().map(|token| (token, Disposition::Nack { delay: None }));
         let answers = other.settle.settle(back.collect()).await;
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
         drop(other);
@@ -445,7 +445,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
-        assert_eq!((record.deliveries("fails-thrice-1"), record.hand_backs()), (1, 0), "it is delayed in memory");
+        assert_eq!((record.deliveries("fails-thrice-1"), record.nacks()), (1, 0), "it is delayed in memory");
         sandbox.assert_stored_once("fails-thrice-1").await;
         stream.until_all_acked().await;
     }
@@ -527,7 +527,7 @@ async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting
 
     // What was said about the replay, or what is deleted with its ack, is no such problem.
     let stream = TestStream::on(&url, forever, json!({})).await;
-    let source = stream.source().replay_window(60 * SECOND);
+    let source = stream.source().redelivery_window(60 * SECOND);
     let builder = of(&sandbox, &Scene::new()).source("orders", source);
     builder.build().await.unwrap();
     let stream = json!({ "max_age": 0, "retention": "workqueue" });
@@ -766,7 +766,10 @@ async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
         busy.settle.is_gone()
     })
     .await;
-    let answers = busy.settle.settle(vec![(old.token, Verdict::Ack)]).await;
+    let answers = busy
+        .settle
+        .settle(vec![(old.token, Disposition::Ack)])
+        .await;
     assert!(answers[0].is_err());
     // As if its process had ended.
     drop(other);
@@ -851,15 +854,15 @@ async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
     let day = Duration::from_secs(24 * 60 * 60);
     let stream = json!({ "max_age": nanoseconds(3 * day), "max_msg_size": 2000 });
     let stream = TestStream::on(&url, stream, ack_wait(7 * SECOND)).await;
-    let needs = Needs::new(NonZeroUsize::new(8).unwrap(), SECOND, 5);
-    let Learned {
+    let needs = ConsumerLimits::new(NonZeroUsize::new(8).unwrap(), SECOND, 5);
+    let BrokerInfo {
         capabilities,
         problems,
         ..
     } = stream
         .source()
         .without_extension()
-        .learn(&needs)
+        .inspect(&needs)
         .await
         .unwrap();
     assert_eq!(problems, [""; 0]);
@@ -869,7 +872,7 @@ async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
     assert_eq!(
         stream
             .source()
-            .learn(&needs)
+            .inspect(&needs)
             .await
             .unwrap()
             .capabilities
@@ -877,7 +880,7 @@ async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
         None
     );
     let stream = TestStream::new(json!({})).await;
-    let learned = stream.source().learn(&needs).await.unwrap();
+    let learned = stream.source().inspect(&needs).await.unwrap();
     assert_eq!(
         learned.capabilities.largest_payload,
         Some(1024 * 1024),

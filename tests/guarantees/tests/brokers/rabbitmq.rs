@@ -99,7 +99,7 @@ on_each_database! {
         assert_eq!(record.opened().1, 2);
         running.stop().await;
         assert_eq!(queue.left().await, 0);
-        assert_eq!(record.hand_backs(), 0);
+        assert_eq!(record.nacks(), 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -161,7 +161,7 @@ on_each_database! {
             }
             let last = record.acks().last().cloned().unwrap();
             assert_eq!(last.0, "fails-thrice-1", "the others go on while it is delayed in memory");
-            assert_eq!(record.hand_backs(), 0, "it is delayed in memory, not handed back");
+            assert_eq!(record.nacks(), 0, "it is delayed in memory, not handed back");
             assert_eq!(record.deliveries("fails-thrice-1"), 1);
             sandbox.assert_stored_once("fails-thrice-1").await;
             assert_eq!(sandbox.ledger_total().await, 21);

@@ -10,7 +10,7 @@ use inbox_core::IdProblem;
 use inbox_guarantees::{environment, unique};
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
-    Assignment, Delivery, SettleError, SettleToken, Source, SourceError, Verdict,
+    Assignment, Delivery, Disposition, SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::{
     Declaration, ExchangeKind, PublishError, Publisher, QueueKind, RabbitMq, RabbitMqSource,
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 /// How long something is waited for that has to happen.
 const LIMIT: Duration = Duration::from_secs(30);
 
-const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+const NACK: Disposition = Disposition::Nack { delay: None };
 
 fn url() -> String {
     environment("AMQP_URL")
@@ -175,7 +175,7 @@ async fn nothing_comes(assignment: &mut Assignment) -> bool {
 async fn settle(
     assignment: &Assignment,
     token: SettleToken,
-    verdict: Verdict,
+    verdict: Disposition,
 ) -> Result<(), SettleError> {
     let answers = assignment.settle.settle(vec![(token, verdict)]).await;
     let [answer] = <[_; 1]>::try_from(answers).expect("one answer");
@@ -425,7 +425,7 @@ async fn a_message_arrives_as_its_producer_made_it() {
         ("u8", b"200"),
     ];
     assert_eq!(envelope.headers.iter().collect::<Vec<_>>(), expected);
-    settle(&assignment, delivery.token, Verdict::Ack)
+    settle(&assignment, delivery.token, Disposition::Ack)
         .await
         .unwrap();
 
@@ -435,7 +435,9 @@ async fn a_message_arrives_as_its_producer_made_it() {
         .await;
     let bare = next(&mut assignment).await;
     assert_eq!(bare.envelope, Envelope::new("").key(&queue));
-    settle(&assignment, bare.token, Verdict::Ack).await.unwrap();
+    settle(&assignment, bare.token, Disposition::Ack)
+        .await
+        .unwrap();
 
     // The values that other systems are known to send: nothing where an id should be, milliseconds as seconds.
     server
@@ -450,7 +452,9 @@ async fn a_message_arrives_as_its_producer_made_it() {
     let odd = next(&mut assignment).await;
     assert_eq!(odd.envelope.id.as_deref(), Some(""));
     assert_eq!(odd.envelope.published_at, None);
-    settle(&assignment, odd.token, Verdict::Ack).await.unwrap();
+    settle(&assignment, odd.token, Disposition::Ack)
+        .await
+        .unwrap();
     server.delete(&queue).await;
 }
 
@@ -517,7 +521,7 @@ async fn no_message_is_too_odd_to_be_delivered() {
     let ordinary = next(&mut assignment).await;
     assert_eq!(id(&ordinary), "ordinary");
     for delivery in [odd, named, deep, ordinary] {
-        settle(&assignment, delivery.token, Verdict::Ack)
+        settle(&assignment, delivery.token, Disposition::Ack)
             .await
             .unwrap();
     }
@@ -548,7 +552,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
     // The others are still in the queue, not in a buffer of ours.
     server.until_counts(&queue, (4, 1)).await;
     let first = taken.remove(0);
-    settle(&assignment, first.token, Verdict::Ack)
+    settle(&assignment, first.token, Disposition::Ack)
         .await
         .unwrap();
     assert_eq!(id(&next(&mut assignment).await), "3");
@@ -573,12 +577,10 @@ async fn a_quorum_queue_counts_and_a_classic_one_only_flags() {
             let delivery = next(&mut assignment).await;
             assert_eq!(delivery.redelivered, earlier > 0, "{kind:?}");
             assert_eq!(delivery.earlier_deliveries, count, "{kind:?}");
-            settle(&assignment, delivery.token, HAND_BACK)
-                .await
-                .unwrap();
+            settle(&assignment, delivery.token, NACK).await.unwrap();
         }
         let delivery = next(&mut assignment).await;
-        settle(&assignment, delivery.token, Verdict::Ack)
+        settle(&assignment, delivery.token, Disposition::Ack)
             .await
             .unwrap();
         assert!(nothing_comes(&mut assignment).await);
@@ -606,12 +608,12 @@ async fn a_batch_is_answered_in_order() {
     let answers = assignment
         .settle
         .settle(vec![
-            (tokens.next().unwrap(), Verdict::Ack),
+            (tokens.next().unwrap(), Disposition::Ack),
             // A second settle of one delivery would close the channel; it is answered and not sent.
-            (used, Verdict::Ack),
-            (SettleToken::new(u64::MAX), Verdict::Ack),
-            (tokens.next().unwrap(), HAND_BACK),
-            (tokens.next().unwrap(), Verdict::Ack),
+            (used, Disposition::Ack),
+            (SettleToken::new(u64::MAX), Disposition::Ack),
+            (tokens.next().unwrap(), NACK),
+            (tokens.next().unwrap(), Disposition::Ack),
         ])
         .await;
     assert!(
@@ -629,7 +631,7 @@ async fn a_batch_is_answered_in_order() {
     );
     let again = next(&mut assignment).await;
     assert_eq!(id(&again), "b");
-    settle(&assignment, again.token, Verdict::Ack)
+    settle(&assignment, again.token, Disposition::Ack)
         .await
         .unwrap();
     assert!(nothing_comes(&mut assignment).await);
@@ -654,7 +656,7 @@ async fn a_dropped_assignment_leaves_no_connection_and_no_message_behind() {
     // As long as one half lives, the delivery can be settled.
     let Assignment { deliveries, settle } = assignment;
     drop(deliveries);
-    let answers = settle.settle(vec![(taken.token, Verdict::Ack)]).await;
+    let answers = settle.settle(vec![(taken.token, Disposition::Ack)]).await;
     assert!(answers[0].is_ok());
     drop(settle);
     server.until_counts(&queue, (2, 0)).await;
@@ -699,12 +701,14 @@ async fn a_token_of_a_killed_connection_settles_nothing_anywhere() {
     let number = stale.token.number();
     for on in [&assignment, &again] {
         assert!(matches!(
-            settle(on, SettleToken::new(number), Verdict::Ack).await,
+            settle(on, SettleToken::new(number), Disposition::Ack).await,
             Err(SettleError::Gone)
         ));
     }
     assert!(nothing_comes(&mut again).await);
-    settle(&again, second.token, Verdict::Ack).await.unwrap();
+    settle(&again, second.token, Disposition::Ack)
+        .await
+        .unwrap();
     drop((assignment, again));
     server.until_counts(&queue, (2, 0)).await;
     server.delete(&queue).await;
@@ -725,7 +729,7 @@ async fn the_end_of_a_queue_is_an_error_and_not_an_end() {
     assert!(error.contains(&queue), "{error}");
     assert!(error.contains("deleted"), "{error}");
     // The channel lives on, so this is sent and does no harm.
-    let _ = settle(&assignment, delivery.token, Verdict::Ack).await;
+    let _ = settle(&assignment, delivery.token, Disposition::Ack).await;
 }
 
 #[tokio::test]
@@ -744,7 +748,7 @@ async fn a_stopped_source_settles_what_it_took_and_returns_the_rest() {
     assert!(assignment.deliveries.next().await.unwrap().is_none());
     // The rest is there for others while "a" is still in flight.
     server.until_counts(&queue, (3, 0)).await;
-    settle(&assignment, delivery.token, Verdict::Ack)
+    settle(&assignment, delivery.token, Disposition::Ack)
         .await
         .unwrap();
     drop(assignment);

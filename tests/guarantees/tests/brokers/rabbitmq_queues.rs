@@ -8,7 +8,7 @@ use std::time::Duration;
 use inbox_core::{Assignment, Delivery, Source as _};
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
 use inbox_guarantees::{EventLog, TestDatabase, environment, eventually, order, unique};
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
 use lapin::BasicProperties;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
@@ -59,12 +59,12 @@ async fn next(assignment: &mut Assignment) -> Delivery {
     next.await.expect("the message is gone").unwrap().unwrap()
 }
 
-async fn hand_back(source: &RabbitMqSource, times: usize) {
+async fn nack(source: &RabbitMqSource, times: usize) {
     let mut assignment = source.open(NonZeroUsize::MIN).await.unwrap();
     for _ in 0..times {
         let verdict = (
             next(&mut assignment).await.token,
-            Verdict::HandBack { delay: None },
+            Disposition::Nack { delay: None },
         );
         assignment.settle.settle(vec![verdict]).await;
     }
@@ -204,7 +204,7 @@ async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit
         let first = next(&mut assignment).await;
         assert_eq!(first.envelope.id.as_deref(), Some("m-1"));
         assignment.deliveries.stop().await;
-        let verdict = (first.token, Verdict::HandBack { delay: None });
+        let verdict = (first.token, Disposition::Nack { delay: None });
         assignment.settle.settle(vec![verdict]).await;
         eventually("it is back", || async { queue.seen().await.ready == 2 }).await;
     }
@@ -226,7 +226,7 @@ async fn hand_backs_do_not_use_up_the_limit_of_an_existing_queue() {
         (limited.source(), limited),
     ] {
         queue.publish(order("m-1")).await;
-        hand_back(&source, REDELIVERIES).await;
+        nack(&source, REDELIVERIES).await;
         assert_billed_once(&queue, source).await;
     }
 }
@@ -285,7 +285,7 @@ async fn a_message_that_cannot_be_copied_is_delivered_and_the_danger_is_told() {
     let queue = TestQueue::new(QueueKind::Quorum).await;
     let source = restricted(&queue, "").await;
     queue.publish(order("m-1")).await;
-    hand_back(&source, 12).await;
+    nack(&source, 12).await;
     let log = log.text();
     assert!(
         log.lines()

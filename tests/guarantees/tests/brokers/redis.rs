@@ -8,7 +8,7 @@ use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
 use inbox_guarantees::{EventLog, Running, TestDatabase, eventually, order};
-use inbox_runtime::adapter::{Assignment, Delivery, Source, Verdict};
+use inbox_runtime::adapter::{Assignment, Delivery, Disposition, Source};
 use inbox_runtime::brokers::{Publisher, Redis, RedisSource};
 use inbox_runtime::testing::Patience;
 use redis::streams::StreamInfoConsumersReply;
@@ -98,7 +98,7 @@ async fn an_entry_that_is_trimmed_in_flight_is_reported_and_still_processed() {
     let last_copy = expect(&mut assignment, "m-1").await;
     stream.run("XTRIM $key MAXLEN 0").await;
     eventually("the report", || async { log.text().contains("missing") }).await;
-    assert!(!assignment.settle.is_void(&last_copy.token));
+    assert!(!assignment.settle.is_revoked(&last_copy.token));
 }
 
 #[tokio::test]
@@ -173,7 +173,12 @@ async fn an_ack_passes_a_blocking_read_and_a_quiet_stream_is_no_error() {
         for delivery in taken {
             let ended = wire.count(NOTHING_CAME);
             wire.until(ended + 1, READ).await;
-            assert!(settle.settle(vec![(delivery.token, Verdict::Ack)]).await[0].is_ok());
+            assert!(
+                settle
+                    .settle(vec![(delivery.token, Disposition::Ack)])
+                    .await[0]
+                    .is_ok()
+            );
             has_passed |= wire.count(NOTHING_CAME) == ended;
         }
         assert!(has_passed, "each ack waited for the end of a read");
@@ -196,13 +201,13 @@ async fn what_is_pending_under_its_name_comes_first_even_if_a_namesake_lives() {
         assert_eq!(delivery.earlier_deliveries, Some(earlier));
         assignment
             .settle
-            .settle(vec![(delivery.token, Verdict::Ack)])
+            .settle(vec![(delivery.token, Disposition::Ack)])
             .await;
     }
     assert!(
         namesake
             .settle
-            .settle(vec![(first.token, Verdict::Ack)])
+            .settle(vec![(first.token, Disposition::Ack)])
             .await[0]
             .is_ok()
     );
@@ -242,8 +247,8 @@ async fn neither_renewal_nor_hand_back_takes_what_another_has_claimed() {
         .run(&format!("XCLAIM $key $group other 0 {entry}"))
         .await;
     wire.until(wire.count(&entry) + 1, &entry).await;
-    let hand_back = (delivery.token, Verdict::HandBack { delay: None });
-    assignment.settle.settle(vec![hand_back]).await;
+    let nack = (delivery.token, Disposition::Nack { delay: None });
+    assignment.settle.settle(vec![nack]).await;
     assert_eq!(stream.pending().await[0].consumer, "other");
 }
 

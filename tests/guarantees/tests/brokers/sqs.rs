@@ -13,7 +13,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment, eventually, http, order,
     unique,
 };
-use inbox_runtime::adapter::{Assignment, Needs, SettleToken, Source, Verdict};
+use inbox_runtime::adapter::{Assignment, ConsumerLimits, Disposition, SettleToken, Source};
 use inbox_runtime::brokers::{PublishError, Publisher as _, Sqs, SqsSource};
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use serde_json::{Value, json};
@@ -93,8 +93,8 @@ fn fail_first_entry(mut call: Call, code: &str) -> Value {
 async fn take(
     source: SqsSource,
     count: usize,
-    verdict: Verdict,
-) -> (Assignment, Vec<(SettleToken, Verdict)>) {
+    verdict: Disposition,
+) -> (Assignment, Vec<(SettleToken, Disposition)>) {
     let mut opened = source.open(count.try_into().unwrap()).await.unwrap();
     let mut verdicts = Vec::new();
     for _ in 0..count {
@@ -116,7 +116,7 @@ async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
 #[tokio::test]
 async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
     let meddler = Meddler::start(async |call: Call| pretend(&call)).await;
-    let (mut opened, mut acks) = take(pretended(&meddler, "orders"), 23, Verdict::Ack).await;
+    let (mut opened, mut acks) = take(pretended(&meddler, "orders"), 23, Disposition::Ack).await;
     let last = acks.split_off(22);
     for ack in acks {
         assert!(opened.settle.settle(vec![ack]).await[0].is_ok());
@@ -136,7 +136,7 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
             },
         )
         .await;
-    let later = Verdict::HandBack {
+    let later = Disposition::Nack {
         delay: Some(PATIENCE),
     };
     let (opened, verdicts) = take(pretended(&meddler, "orders"), 12, later).await;
@@ -154,7 +154,7 @@ async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
         _ => pretend(&call),
     })
     .await;
-    let (mut opened, acks) = take(pretended(&meddler, "orders"), 10, Verdict::Ack).await;
+    let (mut opened, acks) = take(pretended(&meddler, "orders"), 10, Disposition::Ack).await;
     opened.deliveries.stop().await;
     timeout(PATIENCE, opened.settle.settle(acks)).await.unwrap();
     assert_eq!(sizes(&meddler, DELETE), [1, 1, 10]);
@@ -211,7 +211,7 @@ async fn a_delete_without_permission_ends_the_assignment() {
         _ => pretend(&call),
     })
     .await;
-    let (mut opened, acks) = take(pretended(&meddler, "orders"), 1, Verdict::Ack).await;
+    let (mut opened, acks) = take(pretended(&meddler, "orders"), 1, Disposition::Ack).await;
     opened.settle.settle(acks).await;
     let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
     let told = next.unwrap_err().to_string();
@@ -226,7 +226,7 @@ async fn an_extension_without_an_answer_does_not_hold_up_the_next() {
     })
     .await;
     let source = pretended(&meddler, "orders").visibility_timeout(Duration::from_secs(1));
-    let _held = take(source, 1, Verdict::Ack).await;
+    let _held = take(source, 1, Disposition::Ack).await;
     eventually("more extensions than retries alone would make", || async {
         meddler.batches(HIDE).len() > 14
     })
@@ -242,7 +242,7 @@ async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
         _ => pretend(&call),
     })
     .await;
-    let back = Verdict::HandBack { delay: None };
+    let back = Disposition::Nack { delay: None };
     let (opened, verdicts) = take(pretended(&meddler, "orders.fifo"), 2, back).await;
     opened.settle.settle(verdicts).await;
     let echoed = &meddler.batches(HIDE)[0];
@@ -253,7 +253,8 @@ async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
 #[tokio::test]
 async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
     let queue = queue_with(1, ("VisibilityTimeout", "1")).await;
-    let (mut opened, mut acks) = take(queue.source().without_extension(), 3, Verdict::Ack).await;
+    let (mut opened, mut acks) =
+        take(queue.source().without_extension(), 3, Disposition::Ack).await;
     opened.deliveries.stop().await;
     acks.pop();
     assert!(opened.settle.settle(acks).await.iter().all(Result::is_ok));
@@ -468,20 +469,20 @@ async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue()
         })
     };
     // More attempts than `maxReceiveCount`: the later ones cost no receive.
-    let needs = Needs::new(NonZeroUsize::MIN, PATIENCE, 20);
+    let needs = ConsumerLimits::new(NonZeroUsize::MIN, PATIENCE, 20);
     let throttled = queue.source_with(refusing("RequestThrottled").await.config());
-    assert!(throttled.learn(&needs).await.is_err());
+    assert!(throttled.inspect(&needs).await.is_err());
     let denying = refusing("AccessDeniedException").await;
     for (source, window, has_delays) in [
         (dead.source(), 7200, true),
         (queue.source(), 60 + 7200, false),
         (queue.source_with(denying.config()), 60 + 14 * 86_400, false),
     ] {
-        let learned = source.learn(&needs).await.unwrap();
+        let learned = source.inspect(&needs).await.unwrap();
         assert_eq!(learned.problems, [""; 0]);
         let can = learned.capabilities;
         assert_eq!(can.redelivery_window, Some(Duration::from_secs(window)));
-        assert_eq!(can.longest_delay.is_some(), has_delays);
+        assert_eq!(can.max_delay.is_some(), has_delays);
         assert_eq!(can.settle_window, Some(Duration::from_hours(12)));
     }
 }

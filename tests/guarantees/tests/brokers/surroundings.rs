@@ -8,7 +8,7 @@ use inbox_core::Source;
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::nats::{TestStream, nanoseconds};
 use inbox_guarantees::{TestDatabase, environment, eventually, order};
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, Nats, RabbitMq};
 use serde_json::json;
 use sqlx::Sqlite;
@@ -114,7 +114,7 @@ async fn a_partition_waits_far_behind_a_slow_record_while_others_go_on() {
         let next = timeout(Duration::from_secs(60), assignment.deliveries.next()).await;
         next.unwrap().unwrap().unwrap()
     };
-    let ack = |token| assignment.settle.settle(vec![(token, Verdict::Ack)]);
+    let ack = |token| assignment.settle.settle(vec![(token, Disposition::Ack)]);
     let slow = next().await;
     for _ in 1..WINDOW {
         ack(next().await.token).await;

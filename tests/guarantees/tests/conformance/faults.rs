@@ -15,7 +15,7 @@ pub(crate) enum Fault {
     Nothing,
     AcksAtDelivery,
     NeverAcks,
-    DropsHandBacks,
+    DropsNacks,
     IgnoresDelays,
     DropsRepetitions,
     LosesOneInTen,
@@ -38,7 +38,7 @@ pub(crate) enum Fault {
     NeverReclaims,
     // Of an HTTP endpoint.
     AcceptsAtOnce,
-    AcceptsHandBacks,
+    AcceptsNacks,
     AcceptsWhatIsInvalid,
     PostponesWhatIsInvalid,
     OmitsRetryAfter,
@@ -59,7 +59,7 @@ pub(crate) async fn falsify(State(fault): State<Fault>, request: Request, next: 
     }
     let (mut head, body) = next.run(request).await.into_parts();
     match (fault, head.status.as_u16()) {
-        (Fault::AcceptsHandBacks, 503) | (Fault::AcceptsWhatIsInvalid, 400) => {
+        (Fault::AcceptsNacks, 503) | (Fault::AcceptsWhatIsInvalid, 400) => {
             head.status = StatusCode::OK
         }
         (Fault::PostponesWhatIsInvalid, 400) => head.status = StatusCode::SERVICE_UNAVAILABLE,

@@ -27,8 +27,8 @@ impl Manner for Itself {
 
     fn capabilities(_setup: Setup) -> Capabilities {
         Capabilities::new()
-            .longest_delay(Duration::from_secs(60))
-            .counts_hand_backs(false)
+            .max_delay(Duration::from_secs(60))
+            .counts_nacks(false)
             .orders_by_key(true)
     }
 }
@@ -51,7 +51,7 @@ pub(crate) struct AsJetStream;
 impl Manner for AsJetStream {
     fn capabilities(_setup: Setup) -> Capabilities {
         Capabilities::new()
-            .longest_delay(Duration::from_secs(60))
+            .max_delay(Duration::from_secs(60))
             .lease(Duration::from_millis(500))
     }
 }

@@ -12,7 +12,7 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_server, order,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::testing::Patience;
 use inbox_runtime::{
@@ -52,7 +52,7 @@ fn acks(broker: &MemoryBroker) -> usize {
     let settled = broker.settled();
     settled
         .iter()
-        .filter(|settled| settled.verdict == Verdict::Ack)
+        .filter(|settled| settled.verdict == Disposition::Ack)
         .count()
 }
 
@@ -70,7 +70,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     assert_eq!(acks(broker), 1, "{settled:?}");
     assert_eq!(
         settled.last().map(|last| last.verdict),
-        Some(Verdict::Ack),
+        Some(Disposition::Ack),
         "{settled:?}"
     );
 }
@@ -80,7 +80,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
 fn assert_acked_at_once(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
     let verdicts: Vec<_> = settled.iter().map(|settled| settled.verdict).collect();
-    assert_eq!(verdicts, [Verdict::Ack], "{settled:?}");
+    assert_eq!(verdicts, [Disposition::Ack], "{settled:?}");
     let second_passes = u64::from(dispatch::acks_after_a_flush());
     assert_eq!(monitor.total().duplicates, second_passes);
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_guarantees::http::{Client, Response};
+use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{
@@ -13,7 +13,7 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Answer, HandlerError, Headers, Inbox, MessageId, Monitor, State, Tx, inbox_handler,
+    HandlerError, Headers, Inbox, MessageId, Monitor, Response, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -69,7 +69,7 @@ impl Api {
     }
 
     /// Asks again after a conflict, as a client would: a session that was closed may hold its claim a little longer.
-    async fn post(&self, key: &str, then: &str, body: &'static str) -> Response {
+    async fn post(&self, key: &str, then: &str, body: &'static str) -> HttpResponse {
         for _ in 0..300 {
             let response = self.post_once(key, then, body).await;
             if response.status != 409 {
@@ -81,21 +81,21 @@ impl Api {
     }
 
     /// The handler does `then` after it has billed.
-    async fn post_once(&self, key: &str, then: &str, body: &'static str) -> Response {
+    async fn post_once(&self, key: &str, then: &str, body: &'static str) -> HttpResponse {
         let headers = [("idempotency-key", key), ("then", then)];
         Client::default().post(&self.url, &headers, body).await
     }
 }
 
 /// Never the same twice, and with the bytes that separate its parts in the database.
-fn receipt() -> Answer {
+fn receipt() -> Response {
     let number = fastrand::u64(..).to_string();
-    Answer::new(201)
+    Response::new(201)
         .header("location", format!("urn:payment:{number}"))
         .body([b"\n\n\0\xff'", number.as_bytes()].concat())
 }
 
-fn whole(response: &Response) -> (u16, Option<&str>, &[u8]) {
+fn whole(response: &HttpResponse) -> (u16, Option<&str>, &[u8]) {
     (response.status, response.header("location"), &response.body)
 }
 
@@ -115,7 +115,7 @@ on_each_database! {
         id: MessageId,
         headers: Headers,
         State(meeting): State<Arc<Barrier>>,
-    ) -> Result<Answer, HandlerError> {
+    ) -> Result<Response, HandlerError> {
         bill!(Db, order, id, tx);
         match headers.get_str("then").unwrap_or_default() {
             "" => {}
@@ -123,7 +123,7 @@ on_each_database! {
             "panic" => panic!("no"),
             "reject" => return Err(HandlerError::reject("no")),
             "later" => return Err(HandlerError::retry_after(Duration::from_secs(600), "not yet")),
-            "bad status" => return Ok(Answer::new(20)),
+            "bad status" => return Ok(Response::new(20)),
             "bad header" => return Ok(receipt().header("note", "a\n\nb")),
             "wait" => _ = (meeting.wait().await, meeting.wait().await),
             sql => _ = Db::ask(tx, sql).await,

@@ -8,7 +8,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order, workers,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
@@ -176,7 +176,7 @@ impl<Db: TestDatabase> Ledger<Db> {
     fn acks(&self, id: &str) -> usize {
         let settled = self.broker.settled();
         let acks = settled.iter().filter(|settled| {
-            settled.message_id.as_deref() == Some(id) && settled.verdict == Verdict::Ack
+            settled.message_id.as_deref() == Some(id) && settled.verdict == Disposition::Ack
         });
         acks.count()
     }

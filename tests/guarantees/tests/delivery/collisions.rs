@@ -9,7 +9,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters, Replay};
 use inbox_runtime::handler::Handler;
@@ -78,7 +78,7 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     running.stop().await;
     let settled = broker.settled();
     assert!(
-        settled.iter().all(|one| one.verdict == Verdict::Ack),
+        settled.iter().all(|one| one.verdict == Disposition::Ack),
         "{settled:?}"
     );
 }

@@ -9,7 +9,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
     with_placeholders, workers,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
@@ -79,10 +79,10 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.0.load(Ordering::SeqCst), 2, "the failed one and one other");
         let settled = broker.settled();
-        let handed_back: Vec<_> = settled.iter().filter(|s| s.verdict != Verdict::Ack).collect();
+        let handed_back: Vec<_> = settled.iter().filter(|s| s.verdict != Disposition::Ack).collect();
         assert_eq!(handed_back.len(), 1, "{settled:?}");
         assert!(
-            matches!(handed_back[0].verdict, Verdict::HandBack { delay: Some(_) }),
+            matches!(handed_back[0].verdict, Disposition::Nack { delay: Some(_) }),
             "{handed_back:?}"
         );
         assert_eq!(settled.len(), 9, "eight copies, one of them twice: {settled:?}");
@@ -144,7 +144,7 @@ on_each_database! {
         }
         let settled = broker.settled();
         assert_eq!(settled.len(), 450);
-        assert!(settled.iter().all(|s| s.verdict == Verdict::Ack && s.delivery == 1));
+        assert!(settled.iter().all(|s| s.verdict == Disposition::Ack && s.delivery == 1));
     }
 
     #[tokio::test(flavor = "multi_thread")]

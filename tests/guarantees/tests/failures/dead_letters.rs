@@ -8,7 +8,7 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, with_placeholders,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, RetryPolicy, State, Tx,
@@ -133,7 +133,7 @@ on_each_database! {
             running.stop().await;
             let settled = broker.settled();
             assert_eq!(settled.len(), 4, "{settled:?}");
-            assert!(settled.iter().all(|s| s.verdict == Verdict::Ack), "{settled:?}");
+            assert!(settled.iter().all(|s| s.verdict == Disposition::Ack), "{settled:?}");
         }
         let mut reasons = sandbox.dead_letters().await;
         reasons.sort();
@@ -338,7 +338,7 @@ on_each_database! {
             ["m-1"]
         );
         assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await, [body.to_vec()]);
-        assert_eq!(broker.settled().last().unwrap().verdict, Verdict::Ack);
+        assert_eq!(broker.settled().last().unwrap().verdict, Disposition::Ack);
         assert_eq!(sandbox.ledger_total().await, 0);
     }
 

@@ -8,7 +8,7 @@ use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
@@ -405,7 +405,7 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
         "m-2 waited for the retries of m-1"
     );
     assert!(
-        matches!(stage.verdicts("m-1")[..], [Verdict::HandBack { delay: Some(delay) }] if delay > Duration::from_secs(1))
+        matches!(stage.verdicts("m-1")[..], [Disposition::Nack { delay: Some(delay) }] if delay > Duration::from_secs(1))
     );
     let starts = stage.script.starts("m-1");
     assert_runs(starts.len(), 5, "transient_runs is 5");
@@ -449,7 +449,7 @@ mod on_postgres {
             stage.deliver(&id).await;
             assert_eq!(stage.script.runs(&id), 2, "{id}");
             // Not handed back in between, and no attempt counted.
-            assert_eq!(stage.verdicts(&id), [Verdict::Ack], "{id}");
+            assert_eq!(stage.verdicts(&id), [Disposition::Ack], "{id}");
             sandbox.assert_stored_once(&id).await;
         }
         let ever = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 'inbox_attempts'";
@@ -484,7 +484,7 @@ mod on_postgres {
         holder.rollback().await.unwrap();
         assert_eq!(stage.script.answers("m-2"), ["", "error 55P03"]);
         assert_eq!(stage.script.runs("m-2"), 2);
-        assert_eq!(stage.verdicts("m-2"), [Verdict::Ack]);
+        assert_eq!(stage.verdicts("m-2"), [Disposition::Ack]);
         stage.stop().await;
     }
 
@@ -563,7 +563,7 @@ mod on_mysql {
             stage.deliver(&id).await;
             assert_eq!(stage.script.runs(&id), 2, "{id}");
             // Not handed back in between, and no attempt counted.
-            assert_eq!(stage.verdicts(&id), [Verdict::Ack], "{id}");
+            assert_eq!(stage.verdicts(&id), [Disposition::Ack], "{id}");
             sandbox.assert_stored_once(&id).await;
         }
         stage.stop().await;
@@ -618,7 +618,7 @@ mod on_mysql {
         assert_eq!(stage.script.answers("m-1"), ["50"]);
         assert_eq!(stage.script.answers("m-2"), ["", "error HY000"]);
         assert_eq!(stage.script.runs("m-2"), 2);
-        assert_eq!(stage.verdicts("m-2"), [Verdict::Ack]);
+        assert_eq!(stage.verdicts("m-2"), [Disposition::Ack]);
         assert_eq!(stage.script.answers("m-3"), ["50"]);
         sandbox.assert_stored_once("m-2").await;
         stage.stop().await;
@@ -745,7 +745,7 @@ mod on_sqlite {
         .await;
         stage.deliver("m-1").await;
         assert_eq!(stage.script.runs("m-1"), 2);
-        assert_eq!(stage.verdicts("m-1"), [Verdict::Ack]);
+        assert_eq!(stage.verdicts("m-1"), [Disposition::Ack]);
         sandbox.assert_stored_once("m-1").await;
         stage.stop().await;
     }
@@ -843,7 +843,7 @@ mod on_sqlite {
         all_acked(&two.broker).await;
         for (n, id) in ids.iter().enumerate() {
             let stage = if n % 2 == 0 { &one } else { &two };
-            assert_eq!(stage.verdicts(id), [Verdict::Ack], "{id}");
+            assert_eq!(stage.verdicts(id), [Disposition::Ack], "{id}");
             assert_eq!(stage.script.runs(id), 1);
             sandbox.assert_stored_once(id).await;
         }

@@ -336,7 +336,7 @@ on_each_database! {
             let script = Script::default();
             let source = broker.queue("orders");
             let source = if is_parked { source.behave_as(Capabilities::new()) } else {
-                source.behave_as(Capabilities::new().longest_delay(Duration::MAX))
+                source.behave_as(Capabilities::new().max_delay(Duration::MAX))
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
                 .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)

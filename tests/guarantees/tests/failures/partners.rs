@@ -8,7 +8,7 @@ use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::adapter::{Capabilities, Verdict};
+use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
@@ -109,14 +109,10 @@ async fn by_default_only_what_a_repeat_cannot_mend_ends_after_five_attempts() {
     let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
     // Like JetStream with `max_deliver`.
     broker.limit_deliveries("orders", 5);
-    let builder = on(
-        &sandbox.pool,
-        &broker,
-        Capabilities::new().longest_delay(HOUR),
-    )
-    .register(sqlite::charge::handler())
-    .state(script.clone())
-    .retry(every(Duration::from_millis(5)));
+    let builder = on(&sandbox.pool, &broker, Capabilities::new().max_delay(HOUR))
+        .register(sqlite::charge::handler())
+        .state(script.clone())
+        .retry(every(Duration::from_millis(5)));
     let running = Running::start(builder.build().await.unwrap());
     let ids = ["away", "expected", "constraint", "hidden", "panic"];
     for id in ids {
@@ -211,7 +207,7 @@ async fn a_consumer_that_waits_for_its_partner_holds_up_no_other() {
         let acks = broker
             .settled()
             .into_iter()
-            .filter(|one| one.verdict == Verdict::Ack);
+            .filter(|one| one.verdict == Disposition::Ack);
         assert_eq!(acks.count(), workers);
     }
 }
@@ -240,7 +236,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
     });
     assert_eq!(sandbox.claims("m-1").await, 1);
     let verdicts: Vec<_> = broker.settled().iter().map(|one| one.verdict).collect();
-    assert_eq!(verdicts, [Verdict::HandBack { delay: None }]);
+    assert_eq!(verdicts, [Disposition::Nack { delay: None }]);
 }
 
 #[tokio::test]

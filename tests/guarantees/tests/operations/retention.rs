@@ -558,7 +558,7 @@ on_each_database! {
             assert_eq!(sandbox.claims_total().await, 500 + published);
             assert_eq!(sandbox.ledger_total().await, published);
             assert_eq!(record.acks().len() as i64, published);
-            assert_eq!(record.hand_backs(), 0, "a claim waited for the purge");
+            assert_eq!(record.nacks(), 0, "a claim waited for the purge");
             Db::assert_clean(&sandbox.pool).await;
         }
 

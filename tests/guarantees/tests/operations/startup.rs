@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, HandlerFuture, Learned, Needs, Source, SourceError};
+use inbox_core::{Assignment, BrokerInfo, ConsumerLimits, HandlerFuture, Source, SourceError};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, eventually,
@@ -47,7 +47,7 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
 #[derive(Clone)]
 struct Asked {
     source: Arc<MemorySource>,
-    answer: Arc<Mutex<Option<Learned>>>,
+    answer: Arc<Mutex<Option<BrokerInfo>>>,
 }
 
 impl Asked {
@@ -58,7 +58,7 @@ impl Asked {
         }
     }
 
-    fn answers(&self, learned: Learned) {
+    fn answers(&self, learned: BrokerInfo) {
         *self.answer.lock().unwrap() = Some(learned);
     }
 }
@@ -77,7 +77,7 @@ impl Source for Asked {
         self.source.id_sources()
     }
 
-    async fn learn(&self, needs: &Needs) -> Result<Learned, SourceError> {
+    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         assert_eq!(needs.longest_timeout, Duration::from_secs(30));
         assert_eq!(needs.most_attempts, 5);
         let answer = self.answer.lock().unwrap().clone();
@@ -118,9 +118,9 @@ on_each_database! {
                 .serve(charge::handler())
         };
         let capabilities = || source.source.capabilities();
-        let forever = Learned::new(capabilities().redelivery_window(Duration::MAX).redelivery_setting("max_age"));
-        let hasty = Learned::new(capabilities().settle_window(Duration::from_secs(20)).settle_setting("ack_wait"));
-        let odd = Learned::new(capabilities()).problems(["the stream has no name".to_owned()]);
+        let forever = BrokerInfo::new(capabilities().redelivery_window(Duration::MAX).redelivery_setting("max_age"));
+        let hasty = BrokerInfo::new(capabilities().settle_window(Duration::from_secs(20)).settle_setting("ack_wait"));
+        let odd = BrokerInfo::new(capabilities()).problems(["the stream has no name".to_owned()]);
         let findings = [
             (forever, ["`orders`", "for ever (`max_age`)", "15 days"]),
             (hasty, ["20 seconds (`ack_wait`)", "charge", "30 seconds"]),
@@ -148,7 +148,7 @@ on_each_database! {
             .await;
         }
         assert_eq!(sandbox.ledger_total().await, 0);
-        source.answers(Learned::new(capabilities()));
+        source.answers(BrokerInfo::new(capabilities()));
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;

@@ -1,7 +1,7 @@
 //! What fails waits in the database, in nobody's way (cases C29, C30, C42 and W36).
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database, on_each_server};
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 
 use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
@@ -28,7 +28,7 @@ on_each_database! {
         scene.run("UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'").await;
         scene.expect(&["created", "updated"]).await;
         assert_eq!(scene.sandbox.attempts("updated").await, 0, "success forgets the failures");
-        assert!(scene.broker.settled().iter().all(|settled| settled.verdict == Verdict::Ack));
+        assert!(scene.broker.settled().iter().all(|settled| settled.verdict == Disposition::Ack));
         running.stop().await;
     }
 

@@ -469,7 +469,7 @@ mod on_sqlite {
     use super::sqlite::charge;
     use super::*;
     use inbox_runtime::Envelope;
-    use inbox_runtime::adapter::Verdict;
+    use inbox_runtime::adapter::Disposition;
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 
     /// Limits its queries with a progress handler, whose time is up when the next message comes.
@@ -717,7 +717,7 @@ mod on_sqlite {
                     stage.deliver(&after).await;
                     let script = &stage.script;
                     assert_eq!(script.answers(&after), script.answers(&before), "{change}");
-                    assert_eq!(stage.verdicts(&after), [Verdict::Ack], "{change}");
+                    assert_eq!(stage.verdicts(&after), [Disposition::Ack], "{change}");
                 }
             }
             assert_eq!(sandbox.dead_letters().await, [""; 0]);

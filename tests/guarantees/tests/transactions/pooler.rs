@@ -150,7 +150,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
     .await;
     running.stop().await;
     assert_eq!(record.acks().len(), 500);
-    assert_eq!(record.hand_backs(), 0);
+    assert_eq!(record.nacks(), 0);
     assert_eq!(sandbox.ledger_total().await, 450);
     assert_eq!(sandbox.balance("acc-1").await, 45_000);
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -171,7 +171,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     // Without delays of the broker, what failed waits in the database.
     let source = broker
         .queue("orders")
-        .behave_as(Capabilities::new().counts_hand_backs(false));
+        .behave_as(Capabilities::new().counts_nacks(false));
     let inbox = builder(pool.clone())
         .source("orders", source)
         .longest_delay_in_memory(Duration::from_millis(1))

@@ -11,9 +11,9 @@ fn source() -> KafkaSource {
 #[test]
 fn a_source_says_what_kafka_can_do() {
     let capabilities = source().capabilities();
-    assert_eq!(capabilities.longest_delay, None);
+    assert_eq!(capabilities.max_delay, None);
     assert_eq!(capabilities.settle_window, None);
-    assert!(!capabilities.counts_hand_backs);
+    assert!(!capabilities.counts_nacks);
     assert!(capabilities.orders_by_key);
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const HAND_BACK: Verdict = Verdict::HandBack { delay: None };
+const NACK: Disposition = Disposition::Nack { delay: None };
 
 /// One that may have two records in flight.
 fn begin(inherited: Inherited) -> Window {
@@ -43,7 +43,7 @@ fn done(window: &Window) -> Option<i64> {
 fn what_is_done_goes_out_when_everything_before_is_done() {
     let mut window = window(40..44);
     for (offset, to_commit) in [(42, None), (41, None), (40, Some(43)), (43, Some(44))] {
-        window.settle(offset, Verdict::Ack);
+        window.settle(offset, Disposition::Ack);
         assert_eq!(done(&window), to_commit, "after {offset}");
     }
     window.on_committed(window.to_commit(true).unwrap());
@@ -54,19 +54,19 @@ fn what_is_done_goes_out_when_everything_before_is_done() {
 #[test]
 fn offsets_that_the_broker_leaves_out_are_no_gap() {
     let mut window = window([3, 7, 20]);
-    window.settle(7, Verdict::Ack);
-    window.settle(3, Verdict::Ack);
+    window.settle(7, Disposition::Ack);
+    window.settle(3, Disposition::Ack);
     assert_eq!(done(&window), Some(8));
-    window.settle(20, Verdict::Ack);
+    window.settle(20, Disposition::Ack);
     assert_eq!(done(&window), Some(21));
 }
 
 #[test]
 fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
     let mut window = window(0..4);
-    window.settle(0, Verdict::Ack);
-    window.settle(1, HAND_BACK);
-    window.settle(2, Verdict::Ack);
+    window.settle(0, Disposition::Ack);
+    window.settle(1, NACK);
+    window.settle(2, Disposition::Ack);
     assert_eq!(done(&window), Some(1));
     assert_eq!(window.take_handed_back(), Some(1));
     assert_eq!(window.take_handed_back(), None);
@@ -75,14 +75,14 @@ fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
         assert_eq!(window.take(known), Taken::Known, "{known}");
     }
     assert!(!start(&mut window, 4));
-    window.settle(1, Verdict::Ack);
+    window.settle(1, Disposition::Ack);
     assert_eq!(done(&window), Some(3));
 }
 
 #[test]
 fn a_record_that_is_no_more_when_it_should_come_again_is_done() {
     let mut window = window(0..3);
-    for (offset, verdict) in [(0, Verdict::Ack), (1, HAND_BACK), (2, Verdict::Ack)] {
+    for (offset, verdict) in [(0, Disposition::Ack), (1, NACK), (2, Disposition::Ack)] {
         window.settle(offset, verdict);
     }
     let offset = window.take_handed_back().unwrap();
@@ -97,7 +97,7 @@ fn what_comes_last_and_is_no_record_is_passed_over() {
     let mut window = window([0, 1]);
     for (offset, expected) in [(0, Some(1)), (1, Some(5))] {
         window.skip_to(5);
-        window.settle(offset, Verdict::Ack);
+        window.settle(offset, Disposition::Ack);
         window.skip_to(5);
         assert_eq!(done(&window), expected, "after {offset}");
     }
@@ -116,10 +116,10 @@ fn what_comes_last_and_is_no_record_is_passed_over() {
 #[test]
 fn a_record_is_settled_once() {
     let mut window = window(0..2);
-    window.settle(0, HAND_BACK);
-    window.settle(0, Verdict::Ack);
+    window.settle(0, NACK);
+    window.settle(0, Disposition::Ack);
     assert_eq!(done(&window), None);
-    window.settle(7, Verdict::Ack);
+    window.settle(7, Disposition::Ack);
     assert!(window.is_in_flight());
 }
 
@@ -184,9 +184,9 @@ fn after_a_crash_those_are_in_doubt_that_may_have_been_started_and_no_others() {
 #[test]
 fn what_ended_in_order_is_in_doubt_for_nobody() {
     let mut window = window(10..14);
-    window.settle(10, Verdict::Ack);
-    window.settle(11, HAND_BACK);
-    window.settle(13, Verdict::Ack);
+    window.settle(10, Disposition::Ack);
+    window.settle(11, NACK);
+    window.settle(13, Disposition::Ack);
     let checkpoint = window.to_commit(true).unwrap();
     let expected = Checkpoint {
         offset: 11,
@@ -194,7 +194,7 @@ fn what_ended_in_order_is_in_doubt_for_nobody() {
     };
     assert_eq!(checkpoint, expected, "12 is in flight");
     window.on_committed(checkpoint);
-    window.settle(12, HAND_BACK);
+    window.settle(12, NACK);
     let checkpoint = window.to_commit(true).unwrap();
     assert_eq!((checkpoint.offset, checkpoint.started), (11, 11));
     window.on_committed(checkpoint);
@@ -207,7 +207,7 @@ fn what_ended_in_order_is_in_doubt_for_nobody() {
     };
     let mut window = begin(Inherited::Checkpoint(inherited));
     start(&mut window, 0);
-    window.settle(0, Verdict::Ack);
+    window.settle(0, Disposition::Ack);
     let checkpoint = window.to_commit(true).unwrap();
     assert_eq!((checkpoint.offset, checkpoint.started), (1, 5));
 }
@@ -215,8 +215,8 @@ fn what_ended_in_order_is_in_doubt_for_nobody() {
 #[test]
 fn a_settle_has_nothing_to_wait_for_where_the_run_ends_before_it() {
     let mut window = window(0..3);
-    window.settle(0, Verdict::Ack);
-    window.settle(2, Verdict::Ack);
+    window.settle(0, Disposition::Ack);
+    window.settle(2, Disposition::Ack);
     assert!(!window.is_settled(0), "not committed yet");
     assert!(window.is_settled(2), "1 is in flight");
     window.on_committed(window.to_commit(true).unwrap());
@@ -237,7 +237,7 @@ fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
         let mut in_flight = offsets.clone();
         random.shuffle(&mut in_flight);
         while let Some(ended) = in_flight.pop() {
-            window.settle(ended, Verdict::Ack);
+            window.settle(ended, Disposition::Ack);
             let lowest = in_flight.iter().min().copied();
             if let Some(commit) = window.to_commit(random.bool()) {
                 let is_done = |lowest| commit.offset <= lowest;
@@ -262,7 +262,7 @@ fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
 fn a_full_window_waits_for_its_first_record_unless_that_is_gone() {
     for is_gone in [false, true] {
         let mut window = window(0..LONGEST);
-        (1..LONGEST).for_each(|offset| window.settle(offset, Verdict::Ack));
+        (1..LONGEST).for_each(|offset| window.settle(offset, Disposition::Ack));
         window.on_committed(Checkpoint {
             offset: 0,
             started: i64::MAX,
@@ -270,14 +270,14 @@ fn a_full_window_waits_for_its_first_record_unless_that_is_gone() {
         assert!(!window.may_start(LONGEST));
         assert!(!window.is_blocked(), "no commit would help");
 
-        window.settle(0, HAND_BACK);
+        window.settle(0, NACK);
         window.seek(0);
         if is_gone {
             window.may_start(LONGEST);
         } else {
             assert!(window.may_start(0));
             assert_eq!(window.take(0), Taken::Again);
-            window.settle(0, Verdict::Ack);
+            window.settle(0, Disposition::Ack);
         }
         assert!(window.may_start(LONGEST));
     }

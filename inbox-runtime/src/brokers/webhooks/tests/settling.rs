@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::to_bytes;
-use inbox_core::{Answer, Reply, Verdict};
+use inbox_core::{Disposition, Reply, Response};
 use tokio::time::sleep;
 
 use super::support::{ack, next, open, post, send, status};
@@ -15,16 +15,16 @@ const MOMENT: Duration = Duration::from_millis(100);
 async fn each_verdict_and_reply_has_its_response() {
     let sender = Webhook::unverified("/hook");
     let client = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
-    let back = Verdict::HandBack { delay: None };
-    let later = Verdict::HandBack {
+    let back = Disposition::Nack { delay: None };
+    let later = Disposition::Nack {
         delay: Some(MOMENT * 21),
     };
-    let made = Answer::new(201)
+    let made = Response::new(201)
         .header("location", "/7")
         .header("Content-Length", "9");
-    let made = Some(Reply::Answer(made.body("made")));
+    let made = Some(Reply::Response(made.body("made")));
     for (hook, verdict, reply, status, retry_after) in [
-        (&sender, Verdict::Ack, None, 200, None),
+        (&sender, Disposition::Ack, None, 200, None),
         (&sender, back, None, 503, Some("1")),
         (&sender, later, None, 503, Some("3")),
         (&sender, later, Some(Reply::Failed), 500, Some("3")),
@@ -40,7 +40,7 @@ async fn each_verdict_and_reply_has_its_response() {
         (&client, back, Some(Reply::Rejected), 400, None),
         (&client, back, Some(Reply::OtherPayload), 422, None),
         (&client, back, made.clone(), 503, Some("1")),
-        (&client, Verdict::Ack, made, 201, None),
+        (&client, Disposition::Ack, made, 201, None),
     ] {
         let mut assignment = open(hook).await;
         let sent = send(&hook.router(), post(&[("idempotency-key", "k")], ""));
@@ -100,15 +100,15 @@ async fn a_request_that_nobody_waits_for_is_void_and_gives_up_its_place() {
     let mut assignment = open(&hook).await;
     let [late, queued] = ["late", "queued"].map(|body| send(&hook.router(), post(&[], body)));
     let first = next(&mut assignment).await;
-    assert!(!assignment.settle.is_void(&first.token));
+    assert!(!assignment.settle.is_revoked(&first.token));
     assert_eq!((status(late).await, status(queued).await), (503, 503));
-    assert!(assignment.settle.is_void(&first.token));
+    assert!(assignment.settle.is_revoked(&first.token));
 
     let leaving = send(&hook.router(), post(&[], "leaving"));
     let second = next(&mut assignment).await;
     assert_eq!(second.envelope.payload, "leaving");
     leaving.abort();
     leaving.await.unwrap_err();
-    assert!(assignment.settle.is_void(&second.token));
+    assert!(assignment.settle.is_revoked(&second.token));
     ack(&assignment, second).await;
 }

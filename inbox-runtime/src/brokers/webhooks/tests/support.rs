@@ -9,7 +9,7 @@ use axum::response::Response;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
-use inbox_core::{Assignment, Delivery, Envelope, Source as _, Verdict};
+use inbox_core::{Assignment, Delivery, Disposition, Envelope, Source as _};
 use tokio::task::JoinHandle;
 
 use crate::brokers::webhooks::source::Webhook;
@@ -47,7 +47,7 @@ pub(super) async fn next(assignment: &mut Assignment) -> Delivery {
 pub(super) async fn ack(assignment: &Assignment, delivery: Delivery) {
     let answers = assignment
         .settle
-        .settle(vec![(delivery.token, Verdict::Ack)])
+        .settle(vec![(delivery.token, Disposition::Ack)])
         .await;
     assert!(matches!(answers[..], [Ok(())]), "{answers:?}");
 }

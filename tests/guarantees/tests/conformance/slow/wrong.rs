@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Deliveries, Delivery, Reply, Settle, SettleError, SettleToken,
-    Source, SourceError, Verdict,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Reply, Settle, SettleError,
+    SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
 use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run};
@@ -49,8 +49,8 @@ impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
 
     fn source(&self) -> WrongSource {
         let mut capabilities = Capabilities::new()
-            .longest_delay(Duration::from_secs(60))
-            .counts_hand_backs(false);
+            .max_delay(Duration::from_secs(60))
+            .counts_nacks(false);
         if self.window {
             capabilities = capabilities.settle_window(LEASE);
         }
@@ -159,7 +159,7 @@ struct Shared {
 }
 
 impl Shared {
-    async fn one(&self, number: u64, verdict: Verdict) -> Result<(), SettleError> {
+    async fn one(&self, number: u64, verdict: Disposition) -> Result<(), SettleError> {
         let answers = self
             .settle
             .settle(vec![(SettleToken::new(number), verdict)]);
@@ -187,14 +187,14 @@ impl Deliveries for WrongDeliveries {
             let count = shared.deliveries.fetch_add(1, Ordering::SeqCst) + 1;
             match shared.fault {
                 Fault::AcksAtDelivery => {
-                    let _ = shared.one(number, Verdict::Ack).await;
+                    let _ = shared.one(number, Disposition::Ack).await;
                 }
                 Fault::LosesOneInTen if count.is_multiple_of(10) => {
-                    let _ = shared.one(number, Verdict::Ack).await;
+                    let _ = shared.one(number, Disposition::Ack).await;
                     continue;
                 }
                 Fault::DropsRepetitions if delivery.redelivered => {
-                    let _ = shared.one(number, Verdict::Ack).await;
+                    let _ = shared.one(number, Disposition::Ack).await;
                     continue;
                 }
                 Fault::LosesWhatIsDropped => tokio::task::yield_now().await,
@@ -231,32 +231,35 @@ impl Deliveries for WrongDeliveries {
 
 #[async_trait]
 impl Settle for Shared {
-    async fn settle(&self, verdicts: Vec<(SettleToken, Verdict)>) -> Vec<Result<(), SettleError>> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
         let mut answers = Vec::new();
         for (token, verdict) in verdicts {
             let number = token.number();
             let was_known = self.known.lock().unwrap().remove(&number);
-            let is_ack = verdict == Verdict::Ack;
+            let is_ack = verdict == Disposition::Ack;
             let answer = match self.fault {
                 Fault::AcksAtDelivery => Ok(()),
                 Fault::SettlesTenAtMost if answers.len() >= 10 => Ok(()),
                 Fault::NeverAcks if is_ack => Ok(()),
                 Fault::SettlesNothingAfterStop if self.stopped.load(Ordering::SeqCst) => Ok(()),
-                Fault::DropsHandBacks => self.one(number, Verdict::Ack).await,
+                Fault::DropsNacks => self.one(number, Disposition::Ack).await,
                 Fault::IgnoresDelays if !is_ack => {
-                    self.one(number, Verdict::HandBack { delay: None }).await
+                    self.one(number, Disposition::Nack { delay: None }).await
                 }
                 Fault::AcksAllBefore if is_ack => {
                     let known = self.known.lock().unwrap().clone();
                     for earlier in known.into_iter().filter(|known| *known < number) {
-                        let _ = self.one(earlier, Verdict::Ack).await;
+                        let _ = self.one(earlier, Disposition::Ack).await;
                     }
                     self.one(number, verdict).await
                 }
                 Fault::AcksAnotherForWhatIsUnknown if !was_known => {
                     let oldest = self.known.lock().unwrap().iter().min().copied();
                     match oldest {
-                        Some(oldest) => self.one(oldest, Verdict::Ack).await,
+                        Some(oldest) => self.one(oldest, Disposition::Ack).await,
                         None => Err(SettleError::Gone),
                     }
                 }
@@ -289,8 +292,8 @@ impl Settle for Shared {
         self.settle.is_gone()
     }
 
-    fn is_void(&self, token: &SettleToken) -> bool {
-        self.settle.is_void(token)
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        self.settle.is_revoked(token)
     }
 }
 
@@ -337,7 +340,7 @@ caught! {
         AckAfterCommit "10 acks; there are",
         LostAck "not within",
         FanOut "not within";
-    hand_backs_that_are_acks: DropsHandBacks by
+    hand_backs_that_are_acks: DropsNacks by
         HandedBack "`m-1` does not come",
         Retried "not within",
         Poison "not within",
@@ -393,7 +396,7 @@ caught! {
     Webhooks<4>, Webhooks<60>;
     a_200_before_the_commit: AcceptsAtOnce by
         Unsettled "`m-2` does not come";
-    a_200_for_a_hand_back: AcceptsHandBacks by
+    a_200_for_a_hand_back: AcceptsNacks by
         HandedBack "`m-1` does not come";
     a_200_without_an_id: AcceptsWhatIsInvalid by
         OddIds "refusals of what has no id: 0";

@@ -11,7 +11,7 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
-use inbox_runtime::adapter::Verdict;
+use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Step as PathStep;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
@@ -78,7 +78,7 @@ async fn start(sandbox: &Sandbox<Postgres>, broker: &MemoryBroker, script: Scrip
 fn acks(broker: &MemoryBroker) -> HashMap<String, usize> {
     let mut acks = HashMap::new();
     for settled in broker.settled() {
-        if settled.verdict == Verdict::Ack {
+        if settled.verdict == Disposition::Ack {
             *acks
                 .entry(settled.message_id.unwrap_or_default())
                 .or_default() += 1;

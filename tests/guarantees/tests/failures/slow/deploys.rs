@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
-use inbox_runtime::adapter::{Capabilities, Verdict};
+use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::DeadLetters;
 use inbox_runtime::handler::Handler;
@@ -239,7 +239,7 @@ async fn a_long_pause_does_not_use_up_the_deliveries_that_a_broker_allows() {
         shop.broker
             .settled()
             .iter()
-            .any(|settled| settled.verdict != Verdict::Ack)
+            .any(|settled| settled.verdict != Disposition::Ack)
     );
     assert_eq!(shop.sandbox.dead_letters().await.len(), PAUSE_AFTER + 1);
 }

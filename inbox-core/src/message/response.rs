@@ -14,15 +14,15 @@ use crate::error::HandlerError;
 /// A handler that returns one is committed, whatever the status says.
 ///
 /// ```
-/// # use inbox_core::{Answer, HandlerError};
-/// let created = Answer::json(201, &[17])?.header("location", "/payments/17");
-/// let declined = Answer::new(402).body("the card was declined");
+/// # use inbox_core::{Response, HandlerError};
+/// let created = Response::json(201, &[17])?.header("location", "/payments/17");
+/// let declined = Response::new(402).body("the card was declined");
 /// # assert_eq!((&*created.body, declined.status), (&b"[17]"[..], 402));
 /// # Ok::<(), HandlerError>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Answer {
+pub struct Response {
     /// An HTTP status, from 200 to 599.
     pub status: u16,
     /// HTTP headers, in their order.
@@ -31,7 +31,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl Response {
     /// An answer with a status and nothing else.
     #[must_use]
     pub fn new(status: u16) -> Self {
@@ -110,9 +110,9 @@ impl Answer {
     }
 }
 
-impl fmt::Debug for Answer {
+impl fmt::Debug for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Answer")
+        f.debug_struct("Response")
             .field("status", &self.status)
             .field("headers", &self.headers)
             .field("body_bytes", &self.body.len())
