@@ -1,0 +1,17 @@
+//! Background work on the tables: migrations, the startup inspection, the purge, and monitoring reports.
+
+pub(crate) mod history;
+mod inspect;
+mod migrate;
+pub(crate) mod purge;
+pub(crate) mod reporter;
+pub(crate) mod reports;
+
+pub(crate) use inspect::inspect;
+#[cfg(not(test))]
+pub(crate) use migrate::migrate_boxed;
+pub use migrate::{migrate, migrate_tables};
+pub(crate) use purge::Purge;
+pub use purge::PurgePolicy;
+pub(crate) use reporter::Reporter;
+pub(crate) use reports::Retentions;
