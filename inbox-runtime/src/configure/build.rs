@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::{
-    InboxDatabase, Inspection, Layout, BrokerInfo, ConsumerLimits, Requisites, Severity, Source, with_causes,
+    BrokerInfo, ConsumerLimits, InboxDatabase, Inspection, Layout, Requisites, Severity, Source,
+    with_causes,
 };
 
 use super::assemble::assemble;
