@@ -16,7 +16,7 @@ use crate::admin::dead_letters::DeadLetters;
 use crate::admin::error::OperatorError;
 use crate::admin::outbox::Outbox;
 use crate::admin::stored::StoredMessages;
-use crate::maintenance::inspect::inspect;
+use crate::maintenance::inspect;
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::Survey;
 use crate::observe::Clock;
