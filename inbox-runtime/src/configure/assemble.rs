@@ -38,7 +38,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
-    let (consumers, version) = (config.consumers(), config.version());
+    let consumers = config.consumers();
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -120,8 +120,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         retentions.keep_everything();
     }
     let interval = cx.settings.report_interval;
-    let reporter = interval
-        .map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone(), version));
+    let reporter =
+        interval.map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone()));
     let purge = config
         .purge
         .filter(|_| !retentions.0.is_empty())

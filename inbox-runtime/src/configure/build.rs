@@ -14,7 +14,6 @@ use super::assemble::assemble;
 use super::checks;
 use super::config::Config;
 use crate::inbox::Inbox;
-use crate::maintenance::history::History;
 use crate::maintenance::{inspect, migrate_tables};
 use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
@@ -35,7 +34,6 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                     Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
                 }
             }
-            problems.extend(check_changes(&config, inspection).await);
         }
         Err(of_database) => problems.extend_from_slice(of_database),
     }
@@ -89,20 +87,6 @@ async fn inspect_database<Db: InboxDatabase>(
     inspect(pool, tables, &requisites, clock)
         .await
         .map_err(|error| vec![not_inspected(&error)])
-}
-
-async fn check_changes<Db: InboxDatabase>(
-    config: &Config<Db>,
-    inspection: &Inspection<Db>,
-) -> Vec<String> {
-    let mut findings = inspection.findings.iter();
-    if findings.any(|finding| finding.severity == Severity::Problem) {
-        return Vec::new();
-    }
-    match History::read(&config.pool, &inspection.statements).await {
-        Ok(history) => checks::changes(config, &history),
-        Err(error) => vec![not_inspected(&error)],
-    }
 }
 
 fn not_inspected(error: &sqlx::Error) -> String {

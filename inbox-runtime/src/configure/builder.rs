@@ -120,30 +120,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Says that handlers of this consumer are meant to have another `consumer` or `id` than before.
-    ///
-    /// Without it the start is refused, because **every message is new to such a handler**: one that is delivered or sent again is
-    /// applied a second time. And what waits in the database for the old consumer is not taken over. Handlers are known by their
-    /// paths, from the first [report](Self::report_interval) after their first message.
-    ///
-    /// Remove it after the deploy: while it stands, it also lets a mistake pass.
-    pub fn start_afresh(mut self, consumer: impl Into<String>) -> Self {
-        self.config.afresh.insert(consumer.into());
-        self
-    }
-
-    /// Says that this consumer is meant to take less than before, or to be gone.
-    ///
-    /// Without it the start is refused if the last version processed messages that only other consumers take now: they would
-    /// be acked, and this one would miss them. A version that has run before starts all the same, and logs that as an error.
-    /// Versions are known from their first [report](Self::report_interval) on.
-    ///
-    /// Remove it after the deploy: while it stands, it also lets a mistake pass.
-    pub fn unsubscribe(mut self, consumer: impl Into<String>) -> Self {
-        self.config.unsubscribed.insert(consumer.into());
-        self
-    }
-
     /// Sets schema and names of the tables.
     pub fn tables(mut self, tables: Tables) -> Self {
         self.config.tables = tables;
@@ -419,8 +395,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// How often this process writes its figures and its health to `inbox_reports`, for the [command and the
     /// page](crate::guide::operating): every 5 s by default; from 100 ms to a minute. With `None` they do not see it, nor
-    /// its retention, and it has no metrics of the tables. Nor do later starts know of it: they are not
-    /// [compared](crate::guide::failures) with it, and [keep](Self::keep_passed_over) messages for subscriptions that it has proven.
+    /// its retention, and it has no metrics of the tables.
     pub fn report_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.settings.report_interval = interval.into();
         self

@@ -11,8 +11,7 @@ use inbox_core::{
 use sqlx::Pool;
 
 use crate::maintenance::PurgePolicy;
-use crate::maintenance::history::Version;
-use crate::model::{Settings, SharingLimits, Taker};
+use crate::model::{Settings, SharingLimits};
 use crate::observe::{StepHook, Traces};
 
 /// How many messages share a transaction by default.
@@ -34,8 +33,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) repeated_state: Vec<&'static str>,
     pub(super) ignored: BTreeSet<String>,
     pub(super) distinct_types: Vec<BTreeSet<String>>,
-    pub(super) afresh: BTreeSet<String>,
-    pub(super) unsubscribed: BTreeSet<String>,
     pub(super) tables: Tables,
     pub(super) migrate: bool,
     pub(super) concurrency: Option<usize>,
@@ -72,8 +69,6 @@ impl<Db: InboxDatabase> Config<Db> {
             repeated_state: Vec::new(),
             ignored: BTreeSet::new(),
             distinct_types: Vec::new(),
-            afresh: BTreeSet::new(),
-            unsubscribed: BTreeSet::new(),
             tables: Tables::default(),
             migrate: false,
             concurrency: None,
@@ -114,13 +109,6 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn consumers(&self) -> Vec<&'static str> {
         let names: BTreeSet<_> = self.specs().map(|spec| spec.consumer).collect();
         names.into_iter().collect()
-    }
-
-    pub(super) fn version(&self) -> Version {
-        Version {
-            sources: self.sources.iter().map(|(name, _)| name.clone()).collect(),
-            takers: self.specs().flat_map(Taker::all_of).collect(),
-        }
     }
 
     /// By default all workers but one, which is left for the other consumers.

@@ -7,21 +7,8 @@ use std::sync::Arc;
 
 use inbox_core::{InboxDatabase, PayloadHash, Report, ReportRows};
 use serde::{Deserialize, Serialize};
-use sqlx::Pool;
 
-use crate::connection::read;
 use crate::model::{LONGEST_RETENTION, Subscriber, Taker};
-
-/// Who takes what in one process.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Version {
-    pub(crate) sources: BTreeSet<String>,
-    pub(crate) takers: BTreeSet<Taker>,
-}
-
-impl Report for Version {
-    const KIND: &'static str = "version";
-}
 
 /// A taker that has processed a message.
 #[derive(Serialize, Deserialize)]
@@ -29,31 +16,6 @@ struct Proven(Taker);
 
 impl Report for Proven {
     const KIND: &'static str = "proven";
-}
-
-/// Both lists have the latest first.
-pub(crate) struct History {
-    pub(crate) versions: Vec<Version>,
-    pub(crate) proven: Vec<Taker>,
-}
-
-impl History {
-    pub(crate) async fn read<Db: InboxDatabase>(
-        pool: &Pool<Db>,
-        statements: &Db::Statements,
-    ) -> sqlx::Result<Self> {
-        let reading = read(pool, statements, |conn, statements| {
-            Box::pin(async move {
-                let mut rows = ReportRows::<Db>::new(conn, *statements);
-                let versions = rows.all(u32::MAX).await?;
-                Ok(Self {
-                    versions: versions.into_iter().map(|filed| filed.report).collect(),
-                    proven: proven(&mut rows).await?,
-                })
-            })
-        });
-        reading.await
-    }
 }
 
 /// The takers that have processed a message, the latest first.
@@ -79,7 +41,7 @@ pub(super) async fn file_proven<Db: InboxDatabase>(
 }
 
 /// Files a document under its hash.
-pub(super) async fn file<Db: InboxDatabase>(
+async fn file<Db: InboxDatabase>(
     rows: &mut ReportRows<'_, Db>,
     document: &(impl Report + Sync),
 ) -> sqlx::Result<()> {

@@ -1,6 +1,6 @@
 //! The task that tells operators of this process, and measures the tables when it is its turn.
 //!
-//! No message depends on it. If it fails or is dropped, figures are missing, and a later start knows less.
+//! No message depends on it. If it fails or is dropped, figures are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
 use tokio_util::sync::CancellationToken;
 
-use super::history::{Version, file, file_proven};
+use super::history::file_proven;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::{Checkout, limited};
 use crate::model::{Context, LONGEST_RETENTION, Taker};
@@ -33,7 +33,6 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     retentions: Retentions,
-    version: Version,
     /// What this process has filed as proven.
     proven: BTreeSet<Taker>,
     /// As it was last written, with the counts of that time.
@@ -43,17 +42,11 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Reporter<Db> {
-    pub(crate) fn new(
-        cx: Arc<Context<Db>>,
-        interval: Duration,
-        retentions: Retentions,
-        version: Version,
-    ) -> Self {
+    pub(crate) fn new(cx: Arc<Context<Db>>, interval: Duration, retentions: Retentions) -> Self {
         Self {
             cx,
             interval,
             retentions,
-            version,
             proven: BTreeSet::new(),
             report: ProcessReport {
                 process: process_name(),
@@ -99,9 +92,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         // Every minute, or an old version that starts during a deploy would have the last word.
         let is_new_minute = report.minute != self.report.minute;
-        if is_new_minute {
-            file(&mut rows, &self.version).await?;
-        }
         if is_new_minute && !self.retentions.0.is_empty() {
             // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
             for name in counts

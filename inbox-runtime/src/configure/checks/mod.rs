@@ -1,7 +1,6 @@
 //! What is wrong with a configuration, as far as no server has to be asked. One sentence each, with the remedy.
 
 mod answers;
-mod changes;
 mod handlers;
 mod limits;
 mod sources;
@@ -11,7 +10,6 @@ use inbox_core::{HandlerSpec, InboxDatabase};
 use self::sources::SourceFacts;
 use super::config::Config;
 use crate::maintenance::PurgePolicy;
-use crate::maintenance::history::History;
 use crate::model::{list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
@@ -69,21 +67,6 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         contradictions(config, &specs),
     ]
     .concat()
-}
-
-/// What is wrong with a configuration after those that have run before.
-pub(super) fn changes<Db: InboxDatabase>(config: &Config<Db>, history: &History) -> Vec<String> {
-    let now = config.version();
-    let missed = changes::subscriptions(&now, history, &config.unsubscribed);
-    if history.versions.contains(&now) {
-        // It may be a rollback, which must start: its code cannot be changed. Or the latest consumer was dropped by mistake.
-        for missed in missed {
-            tracing::error!("this version has run before, so it starts; but {missed}");
-        }
-        return Vec::new();
-    }
-    let specs = Vec::from_iter(config.specs());
-    [changes::identities(&specs, history, &config.afresh), missed].concat()
 }
 
 fn missing<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {

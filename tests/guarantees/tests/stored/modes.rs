@@ -1,81 +1,19 @@
 //! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
 
 use inbox_guarantees::{
-    EventLog, TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
+    TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
 };
+use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::handler::{HandlerSpec, IdFrom, Mode};
-use inbox_runtime::{HandlerError, InboxBuilder};
+use inbox_runtime::handler::{HandlerSpec, Mode};
 use sqlx::Sqlite;
 
 use crate::scene::{
-    AUDIT, DUE, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
+    AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
 };
 
 on_each_database! {
     slow: mysql, sqlite;
-
-    /// Runs a version with these messages, until so many reports of this kind are filed.
-    async fn deploy(scene: &Scene<Db>, version: InboxBuilder<Db>, ids: &[&str], (count, kind): (i64, &str)) {
-        let running = start(version.report_interval(SECOND / 10)).await;
-        scene.deliver(ids).await;
-        let filed = format!("SELECT count(*) FROM inbox_reports WHERE kind = '{kind}'");
-        eventually(&filed, || async { Db::number(&scene.sandbox.pool, &filed).await == count }).await;
-        running.stop().await;
-    }
-
-    #[tokio::test]
-    async fn a_consumer_that_is_no_longer_registered_refuses_the_start_unless_that_is_meant_or_a_rollback() {
-        let ((log, _guard), scene) = (EventLog::of_thread(), Scene::<Db>::new().await);
-        let both = || scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT));
-        let missed = "`audit` took every message from `orders`";
-        deploy(&scene, both(), &["a-1"], (2, "proven")).await;
-        let refusal = scene.inbox(STORED).build().await.unwrap_err().to_string();
-        assert!(refusal.contains(missed), "{refusal}");
-        scene.worker(STORED).build().await.unwrap();
-
-        deploy(&scene, scene.inbox(STORED).unsubscribe("audit"), &[], (2, "version")).await;
-        scene.inbox(STORED).build().await.unwrap();
-        assert!(!log.text().contains(missed));
-
-        // The consumer comes back in a third version, which is rolled back.
-        deploy(&scene, both().source("returns", scene.broker.queue("returns")).shared_id_space(["orders", "returns"]), &[], (3, "version")).await;
-        scene.inbox(STORED).build().await.unwrap();
-        assert!(log.text().contains(missed));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_may_change_its_mode_but_not_its_consumer_or_id() {
-        let scene = Scene::<Db>::new().await;
-        let misspelt = HandlerSpec::new("biling", INLINE.name);
-        let beside = |rare: HandlerSpec| scene.inbox(INLINE).register(scene.clerk.handler::<Db>(rare.on(&["Rare"])));
-        deploy(&scene, beside(AUDIT), &["a-1"], (1, "proven")).await;
-        beside(HandlerSpec::new("revision", AUDIT.name)).build().await.expect("one that has had no message is free");
-
-        scene.inbox(STORED).build().await.unwrap();
-        for (spec, words) in [
-            (misspelt, r#"`consumer = "billing"`, and now has "biling""#),
-            (INLINE.id(IdFrom::Payload("/customer")), r#"`id = "message_id"`, and now has "payload:/customer""#),
-        ] {
-            let refusal = scene.inbox(spec).build().await.unwrap_err().to_string();
-            assert!(refusal.contains(words), "{refusal}");
-        }
-
-        // Once is enough, also if no message comes meanwhile.
-        deploy(&scene, scene.inbox(misspelt).start_afresh("biling"), &[], (2, "version")).await;
-        for either in [misspelt, INLINE] {
-            scene.inbox(either).register(scene.clerk.handler::<Db>(AUDIT)).build().await.unwrap();
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn messages_that_wait_for_their_time_hold_a_handler_to_its_consumer() {
-        let scene = Scene::<Db>::new().await;
-        scene.broker.publish("orders", message("a-1").header("due", "2100-01-01T00:00:00Z"));
-        deploy(&scene, scene.inbox(STORED.not_before(DUE)), &[], (1, "proven")).await;
-        let refusal = scene.inbox(HandlerSpec::new("biling", STORED.name)).build().await.unwrap_err();
-        assert!(refusal.to_string().contains("start_afresh"), "{refusal}");
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_has_booked() {
