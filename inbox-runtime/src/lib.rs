@@ -99,7 +99,7 @@
 
 mod admin;
 pub mod brokers;
-mod configure;
+mod config;
 mod connection;
 #[cfg(feature = "dashboard")]
 mod console;
@@ -119,7 +119,7 @@ pub mod testing;
 mod wait;
 
 pub use admin::{OperatorError, dead_letters, outbox, stored};
-pub use configure::{BuildError, InboxBuilder};
+pub use config::{BuildError, InboxBuilder};
 #[cfg(feature = "dashboard")]
 pub use console::Dashboard;
 #[cfg(feature = "cli")]

@@ -11,7 +11,7 @@ use inbox_core::{InboxDatabase, MigrationError, Tables};
 use sqlx::Pool;
 use tokio::task::JoinHandle;
 
-use crate::configure::{BuildError, InboxBuilder};
+use crate::config::{BuildError, InboxBuilder};
 use crate::inbox::{Inbox, Stopped};
 use crate::maintenance::migrate_boxed;
 

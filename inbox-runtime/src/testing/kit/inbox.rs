@@ -11,7 +11,7 @@ use super::message::{Outcome, Published};
 use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::MemoryBroker;
-use crate::configure::InboxBuilder;
+use crate::config::InboxBuilder;
 use crate::observe::Monitor;
 
 /// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.

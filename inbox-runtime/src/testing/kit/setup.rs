@@ -10,7 +10,7 @@ use sqlx::Pool;
 use sqlx::pool::PoolOptions;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::configure::InboxBuilder;
+use crate::config::InboxBuilder;
 
 /// More than any test needs; they are opened on demand.
 const CONNECTIONS: u32 = 1000;

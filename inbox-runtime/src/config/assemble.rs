@@ -10,7 +10,7 @@ use inbox_core::{
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::config::{Candidate, Config};
+use super::values::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::maintenance::{Purge, Reporter, Retentions};
 use crate::model::{

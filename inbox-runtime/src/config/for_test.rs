@@ -7,7 +7,7 @@ use std::time::Duration;
 use inbox_core::{Capabilities, IdSource, InboxDatabase, Peer, StatementFault, Tables};
 
 use super::builder::InboxBuilder;
-use super::config::Config;
+use super::values::Config;
 use crate::brokers::{MemoryBroker, MemorySource};
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use inbox_core::{IdFrom, InboxDatabase, Peer};
 
-use crate::configure::config::Config;
+use crate::config::values::Config;
 use crate::model::{list, listens_to, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {

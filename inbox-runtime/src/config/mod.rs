@@ -4,7 +4,7 @@ mod assemble;
 mod build;
 mod builder;
 mod checks;
-mod config;
+mod values;
 #[cfg(feature = "testing")]
 mod for_test;
 

@@ -9,7 +9,7 @@ use inbox_core::{HandlerOn, InboxDatabase, Publisher, Requirements, SharedState,
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
-use super::config::{Candidate, Config};
+use super::values::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::maintenance::PurgePolicy;
 use crate::model::{RelayPolicy, RetryPolicy};

@@ -12,7 +12,7 @@ use inbox_core::{
 
 use super::assemble::assemble;
 use super::checks;
-use super::config::Config;
+use super::values::Config;
 use crate::inbox::Inbox;
 use crate::maintenance::{inspect, migrate_tables};
 use crate::model::{FEW_ATTEMPTS, listens_to};

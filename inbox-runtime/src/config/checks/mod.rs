@@ -8,7 +8,7 @@ mod sources;
 use inbox_core::{HandlerSpec, InboxDatabase};
 
 use self::sources::SourceFacts;
-use super::config::Config;
+use super::values::Config;
 use crate::maintenance::PurgePolicy;
 use crate::model::{list, place};
 
