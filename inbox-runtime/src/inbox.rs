@@ -35,11 +35,11 @@ pub struct Inbox<Db: InboxDatabase> {
 /// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct Stopped {
+pub struct ShutdownReport {
     /// Deliveries handed back without having been started, while they waited for another try, or with a transaction
     /// that several shared and whose handler was cut off. Each counts once for every consumer that had not finished it.
     pub handed_back: usize,
-    /// Handlers that were still running at the end of the grace period, and were rolled back.
+    /// Handlers that were still running when the shutdown timeout expired, and were rolled back.
     pub cut_off: usize,
 }
 
@@ -83,12 +83,12 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running
-    /// ones get the grace period, what was not started is handed back. The relay then gets up to 5 s for what is left in
+    /// ones get the shutdown timeout, what was not started is handed back. The relay then gets up to 5 s for what is left in
     /// the outbox.
     ///
     /// The workers are tasks of their own, so dropping this future cuts nothing in half: it means a shutdown
-    /// without grace, which they complete in the background.
-    pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Stopped {
+    /// with a timeout of zero, which they complete in the background.
+    pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> ShutdownReport {
         let cx = Arc::clone(&self.cx);
         let _when_dropped = (
             cx.stop.clone().drop_guard(),
@@ -101,9 +101,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
             () = keep_watch(cx.monitor.clone()) => {}
             () = cx.monitor.keep_showing() => {}
         }
-        tracing::info!(grace = ?cx.settings.grace, "stopping");
+        tracing::info!(timeout = ?cx.settings.shutdown_timeout, "stopping");
         cx.stop.cancel();
-        let stopped = match tokio::time::timeout(cx.settings.grace, &mut running).await {
+        let stopped = match tokio::time::timeout(cx.settings.shutdown_timeout, &mut running).await {
             Ok(stopped) => stopped,
             Err(_) => {
                 cx.cut_off.cancel();
@@ -119,11 +119,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     #[inline(never)] // See `precompiled`.
-    pub(crate) fn spawn(self) -> JoinHandle<Stopped> {
+    pub(crate) fn spawn(self) -> JoinHandle<ShutdownReport> {
         tokio::spawn(self.run())
     }
 
-    async fn run(self) -> Stopped {
+    async fn run(self) -> ShutdownReport {
         let cx = &self.cx;
         let _when_it_panics = cx.stop.clone().drop_guard();
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
@@ -186,7 +186,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             }
         };
         handed_back += nack(cx.queue.try_drain(), None).await;
-        Stopped {
+        ShutdownReport {
             handed_back,
             cut_off,
         }

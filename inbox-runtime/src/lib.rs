@@ -125,7 +125,7 @@ pub use console::Dashboard;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use console::command;
-pub use inbox::{Inbox, Stopped};
+pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{PurgePolicy, migrate, migrate_tables};
 pub use model::RetryPolicy;
 pub use observe::{LOG_FILTER, Monitor};

@@ -12,7 +12,7 @@ use sqlx::Pool;
 use tokio::task::JoinHandle;
 
 use crate::config::{BuildError, InboxBuilder};
-use crate::inbox::{Inbox, Stopped};
+use crate::inbox::{Inbox, ShutdownReport};
 use crate::maintenance::migrate_boxed;
 
 type Building<Db> = BoxFuture<'static, Result<Inbox<Db>, BuildError>>;
@@ -20,7 +20,7 @@ type Migrating<'a> = BoxFuture<'a, Result<(), MigrationError>>;
 
 struct EntryPoints<Db: InboxDatabase> {
     build: fn(InboxBuilder<Db>) -> Building<Db>,
-    spawn: fn(Inbox<Db>) -> JoinHandle<Stopped>,
+    spawn: fn(Inbox<Db>) -> JoinHandle<ShutdownReport>,
     migrate: for<'a> fn(&'a Pool<Db>, &'a Tables) -> Migrating<'a>,
 }
 

@@ -196,9 +196,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How long running handlers get at a shutdown (default 25 s).
-    pub const fn grace(mut self, grace: Duration) -> Self {
-        self.config.settings.grace = grace;
+    /// Sets how long shutdown waits for running handlers before rolling them back. Defaults to 25 seconds.
+    pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.config.settings.shutdown_timeout = timeout;
         self
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
 
     /// The shutdown has begun: no transaction starts any more.
     pub(crate) stop: CancellationToken,
-    /// The grace period is over: handlers that still run are dropped.
+    /// The shutdown timeout has expired: handlers that still run are dropped.
     pub(crate) cut_off: CancellationToken,
 }
 

@@ -12,7 +12,7 @@ pub(crate) const LONGEST_RETENTION: Duration = Duration::from_secs(36_525 * 24 *
 pub(crate) struct Settings {
     pub(crate) claim_timeout: Duration,
     pub(crate) commit_timeout: Duration,
-    pub(crate) grace: Duration,
+    pub(crate) shutdown_timeout: Duration,
     pub(crate) longest_delay_in_memory: Duration,
     pub(crate) lease: Duration,
     pub(crate) listen_notify: bool,
@@ -35,7 +35,7 @@ impl Default for Settings {
         Self {
             claim_timeout: Duration::from_secs(5),
             commit_timeout: Duration::from_secs(30),
-            grace: Duration::from_secs(25),
+            shutdown_timeout: Duration::from_secs(25),
             longest_delay_in_memory: Duration::from_secs(1),
             lease: Duration::from_secs(30),
             listen_notify: false,

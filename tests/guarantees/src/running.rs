@@ -1,7 +1,7 @@
 //! An inbox in the background of a test.
 
 use inbox_runtime::testing::Patience;
-use inbox_runtime::{Inbox, InboxDatabase, Stopped};
+use inbox_runtime::{Inbox, InboxDatabase, ShutdownReport};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -11,7 +11,7 @@ use crate::waiting::LIMIT;
 #[derive(Debug)]
 pub struct Running {
     stop: Option<oneshot::Sender<()>>,
-    task: JoinHandle<Stopped>,
+    task: JoinHandle<ShutdownReport>,
 }
 
 impl Running {
@@ -33,7 +33,7 @@ impl Running {
     /// # Panics
     ///
     /// When it does not end within a minute.
-    pub async fn stop(mut self) -> Stopped {
+    pub async fn stop(mut self) -> ShutdownReport {
         drop(self.stop.take());
         Patience::new(LIMIT)
             .wait_for(self.task)

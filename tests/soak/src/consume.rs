@@ -97,7 +97,7 @@ impl Process {
             }
         }
         builder
-            .grace(GRACE)
+            .shutdown_timeout(GRACE)
             .poll_interval(Duration::from_millis(200))
             // A process that stands still for long loses what it took from the database.
             .lease(Duration::from_secs(3))

@@ -21,7 +21,7 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
             LONGEST_RETENTION,
         ),
         out_of_range("keep_sent", settings.keep_sent, ms(0), LONGEST_RETENTION),
-        out_of_range("grace", settings.grace, ms(0), hours(24)),
+        out_of_range("shutdown_timeout", settings.shutdown_timeout, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
         settings
             .report_interval

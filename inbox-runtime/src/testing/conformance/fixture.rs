@@ -119,7 +119,7 @@ impl<R: Rig> Fixture<R> {
             .await
     }
 
-    pub(super) async fn stop(&self, running: Running) -> Result<crate::Stopped, BoxError> {
+    pub(super) async fn stop(&self, running: Running) -> Result<crate::ShutdownReport, BoxError> {
         running.stop(self.queue.patience()).await
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::testing::patience::Patience;
-use crate::{Inbox, InboxBuilder, RetryPolicy, Stopped};
+use crate::{Inbox, InboxBuilder, RetryPolicy, ShutdownReport};
 
 const ATTEMPTS: u32 = 4;
 
@@ -237,7 +237,7 @@ pub(super) fn with_notifications(inbox: InboxBuilder<Sqlite>) -> InboxBuilder<Sq
 #[derive(Debug)]
 pub(super) struct Running {
     stop: oneshot::Sender<()>,
-    task: JoinHandle<Stopped>,
+    task: JoinHandle<ShutdownReport>,
 }
 
 impl Running {
@@ -251,7 +251,7 @@ impl Running {
     }
 
     /// Stops it and waits for its end.
-    pub(super) async fn stop(self, patience: Duration) -> Result<Stopped, BoxError> {
+    pub(super) async fn stop(self, patience: Duration) -> Result<ShutdownReport, BoxError> {
         drop(self.stop);
         match Patience::new(patience).wait_for(self.task).await {
             Some(stopped) => Ok(stopped?),

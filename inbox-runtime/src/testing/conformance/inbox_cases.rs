@@ -120,7 +120,7 @@ pub(super) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
         Duration::ZERO
     };
     let running = inbox(&app.ledger.pool, source, &app.probe);
-    let running = Running::start(running.prefetch(8).grace(grace)).await?;
+    let running = Running::start(running.prefetch(8).shutdown_timeout(grace)).await?;
     // One is done, another one in flight, the others wait.
     app.probe.pass(1);
     app.until_acked(&record, 1).await?;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_runtime::testing::Step;
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, MessageId, State, Stopped, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, Inbox, InboxBuilder, MessageId, ShutdownReport, State, Tx, inbox_handler,
+};
 use rustix::time::{ClockId, clock_gettime};
 use sqlx::{ConnectOptions as _, PgPool, Postgres};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -160,7 +162,7 @@ struct Timed {
     stores: UnboundedReceiver<f64>,
     starts: UnboundedReceiver<f64>,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<Stopped>,
+    running: JoinHandle<ShutdownReport>,
 }
 
 /// Microseconds until the handler started.

@@ -171,7 +171,7 @@ async fn mysql_ends_a_statement_with_the_pools_new_password() {
         .source("orders", broker.queue("orders"))
         .register(wait_for_row::handler())
         .concurrency(1)
-        .grace(Duration::ZERO);
+        .shutdown_timeout(Duration::ZERO);
     let running = Running::start(inbox.build().await.unwrap());
     let mut holder = sandbox.pool.begin().await.unwrap();
     sqlx::raw_sql("UPDATE accounts SET balance = 2")

@@ -241,7 +241,7 @@ async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again(
         topic.publish(order(id)).await;
     }
     let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
-    let builder = builder.concurrency(3).grace(Duration::ZERO);
+    let builder = builder.concurrency(3).shutdown_timeout(Duration::ZERO);
     let running = Running::start(builder.build().await.unwrap());
     eventually("two are acked, one is in flight", || async {
         record.acks().len() == 2 && scene.entries("slow-1") == 1

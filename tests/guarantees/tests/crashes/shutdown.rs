@@ -51,7 +51,7 @@ on_each_database! {
     }
 
     /// Starts an inbox, fills its hands, and stops it.
-    async fn stopped_with(takes: Duration, grace: Duration) -> (inbox_guarantees::Sandbox<Db>, MemoryBroker, inbox_runtime::Stopped, Slowness, Duration) {
+    async fn stopped_with(takes: Duration, grace: Duration) -> (inbox_guarantees::Sandbox<Db>, MemoryBroker, inbox_runtime::ShutdownReport, Slowness, Duration) {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let slowness = Slowness::of(takes);
@@ -62,7 +62,7 @@ on_each_database! {
             .state(slowness.clone())
             .concurrency(running_at_once)
             .prefetch(running_at_once + PREFETCHED)
-            .grace(grace)
+            .shutdown_timeout(grace)
             .build()
             .await
             .unwrap();
@@ -218,7 +218,7 @@ mod statements_on_mysql {
                     .source("orders", broker.queue("orders"))
                     .register(sleep_on_the_server::handler())
                     .concurrency(1)
-                    .grace(Duration::ZERO)
+                    .shutdown_timeout(Duration::ZERO)
                     .build()
                     .await
                     .unwrap();

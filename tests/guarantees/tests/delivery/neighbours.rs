@@ -347,7 +347,7 @@ inbox_guarantees::on_each_server! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_shutdown_hands_back_what_waits_for_a_message_that_is_alone() {
         let scene = Scene::<Db>::with([], |builder| {
-            builder.register(charge_slowly::handler()).register(charge::handler()).grace(Duration::from_secs(50))
+            builder.register(charge_slowly::handler()).register(charge::handler()).shutdown_timeout(Duration::from_secs(50))
         })
         .await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \

@@ -649,7 +649,7 @@ on_each_database! {
             let inbox = Inbox::builder(of_inbox.clone())
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
-                .grace(Duration::ZERO)
+                .shutdown_timeout(Duration::ZERO)
                 .purge(EAGER())
                 .build()
                 .await

@@ -217,7 +217,7 @@ on_each_database! {
             .retry(RetryPolicy::default().first_delay(Duration::from_secs(60)).longest_delay(Duration::from_secs(1)).transient_runs(0))
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
-            .grace(Duration::MAX)
+            .shutdown_timeout(Duration::MAX)
             .longest_delay_in_memory(Duration::ZERO)
             .pause_after(0)
             .messages_per_transaction(0)
@@ -240,7 +240,7 @@ on_each_database! {
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
         assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
         assert_reported(&refused, &["transient_runs(0)"]);
-        for limit in ["claim_timeout(", "commit_timeout(", "grace(", "longest_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
+        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "longest_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);

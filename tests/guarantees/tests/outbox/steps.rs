@@ -412,7 +412,8 @@ async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
         let (scene, card) = with_card::<Sqlite>().await;
         let mut hold = Some(card.hold());
         let grace = if answers { HOUR } else { SECOND / 10 };
-        let running = start(inbox(&scene, &card, sqlite::charge::handler()).grace(grace)).await;
+        let running =
+            start(inbox(&scene, &card, sqlite::charge::handler()).shutdown_timeout(grace)).await;
         card.until_called().await;
         let (stopped, ()) = tokio::join!(running.stop(), async {
             several_polls().await;

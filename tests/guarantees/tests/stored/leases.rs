@@ -37,7 +37,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|_| true);
         let impatient = scene.broker.queue("orders").behave_as(Capabilities::new().settle_window(HOUR / 30));
-        let running = start(scene.worker(STORED).source("orders", impatient).lease(LEASE).grace(HOUR)).await;
+        let running = start(scene.worker(STORED).source("orders", impatient).lease(LEASE).shutdown_timeout(HOUR)).await;
         let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
         scene.deliver(&["a-1"]).await;
         hold.until_it_has(1).await;
@@ -61,7 +61,7 @@ on_each_database! {
         let ids = ids(6, 2);
         scene.store(ORDERED, &ids).await;
         let hold = scene.clerk.hold(|_| true);
-        let running = start(scene.worker(ORDERED).grace(Duration::ZERO)).await;
+        let running = start(scene.worker(ORDERED).shutdown_timeout(Duration::ZERO)).await;
         hold.until_it_has(1).await;
         running.stop().await;
         assert_eq!(scene.rows("claimed_at IS NOT NULL").await, 0);
