@@ -165,23 +165,19 @@ pub struct ConsumerLimits {
     /// The most deliveries that it has unsettled at a time.
     pub prefetch: NonZeroUsize,
     /// The longest `timeout` of the handlers that listen to the source.
-    pub longest_timeout: Duration,
+    pub max_timeout: Duration,
     /// The largest `max_attempts` of the handlers that listen to the source. The default counts as 5: after so many
     /// deliveries a message waits in the database.
     pub most_attempts: u32,
 }
 
 impl ConsumerLimits {
-    /// The needs of handlers that run for up to `longest_timeout`, up to `most_attempts` times.
+    /// The needs of handlers that run for up to `max_timeout`, up to `most_attempts` times.
     #[must_use]
-    pub const fn new(
-        prefetch: NonZeroUsize,
-        longest_timeout: Duration,
-        most_attempts: u32,
-    ) -> Self {
+    pub const fn new(prefetch: NonZeroUsize, max_timeout: Duration, most_attempts: u32) -> Self {
         Self {
             prefetch,
-            longest_timeout,
+            max_timeout,
             most_attempts,
         }
     }

@@ -13,7 +13,7 @@ pub struct Requisites {
     /// How long a claim may wait for a copy in work elsewhere.
     pub claim_timeout: Duration,
     /// The longest time limit of a handler.
-    pub longest_handler: Duration,
+    pub max_handler: Duration,
     /// Whether a pooler may give each transaction another session of the server.
     pub behind_pooler: bool,
 }

@@ -213,8 +213,8 @@ pub enum OnDeadLetter {
 pub struct RetryDelays {
     /// The delay after the first failure, from which the further ones grow.
     pub first: Option<Duration>,
-    /// The longest delay.
-    pub longest: Option<Duration>,
+    /// The maximum delay.
+    pub max_delay: Option<Duration>,
 }
 
 impl RetryDelays {
@@ -223,7 +223,7 @@ impl RetryDelays {
     pub const fn new() -> Self {
         Self {
             first: None,
-            longest: None,
+            max_delay: None,
         }
     }
 
@@ -234,10 +234,10 @@ impl RetryDelays {
         self
     }
 
-    /// Sets the longest delay.
+    /// Sets the maximum delay.
     #[must_use]
-    pub const fn longest(mut self, delay: Duration) -> Self {
-        self.longest = Some(delay);
+    pub const fn max_delay(mut self, delay: Duration) -> Self {
+        self.max_delay = Some(delay);
         self
     }
 }

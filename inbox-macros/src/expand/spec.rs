@@ -37,8 +37,8 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         .map(|attempts| quote_spanned!(place=> .max_attempts(#attempts)));
     let retry = args.retry.as_ref().map(|retry| {
         let first = set_duration("first", retry.first(), place);
-        let longest = set_duration("longest", retry.longest(), place);
-        quote_spanned!(place=> .retry(#root::__private::RetryDelays::new() #first #longest))
+        let max_delay = set_duration("max_delay", retry.max_delay(), place);
+        quote_spanned!(place=> .retry(#root::__private::RetryDelays::new() #first #max_delay))
     });
     let isolation = args.isolation.map(|isolation| {
         let variant = match isolation {

@@ -97,7 +97,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     },
     AttrOption {
         name: "retry",
-        example: r#"retry(first = "200ms", longest = "5m")"#,
+        example: r#"retry(first = "200ms", max_delay = "5m")"#,
         default: "as the builder's policy says",
         words: &[
             "backoff",
@@ -112,7 +112,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
             "delays",
             "initial_delay",
             "first_delay",
-            "max_delay",
+            "longest",
             "longest_delay",
         ],
         parts: RETRY,
@@ -291,15 +291,15 @@ const RETRY: &[AttrOption] = &[
         parts: &[],
     },
     AttrOption {
-        name: "longest",
-        example: r#"longest = "5m""#,
+        name: "max_delay",
+        example: r#"max_delay = "5m""#,
         default: "as the builder's policy says",
         words: &[
+            "longest",
             "longest_delay",
             "last",
             "max",
             "maximum",
-            "max_delay",
             "max_wait",
             "max_interval",
             "cap",

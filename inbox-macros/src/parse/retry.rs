@@ -1,4 +1,4 @@
-//! `retry(first = "200ms", longest = "5m")`.
+//! `retry(first = "200ms", max_delay = "5m")`.
 
 use super::options::AttrOption;
 use super::reader::{self, Target};
@@ -14,7 +14,7 @@ use syn::{Expr, Lit, LitStr};
 #[derive(Default)]
 pub(crate) struct Retry {
     first: Option<Delay>,
-    longest: Option<Delay>,
+    max_delay: Option<Delay>,
 }
 
 struct Delay {
@@ -26,7 +26,7 @@ impl Target for Retry {
     fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Finding> {
         let (delay, limits) = match part.name {
             "first" => (&mut self.first, &duration::FIRST_DELAY),
-            _ => (&mut self.longest, &duration::LONGEST_DELAY),
+            _ => (&mut self.max_delay, &duration::MAX_DELAY),
         };
         let duration = duration::read(part, value, limits)?;
         *delay = Some(Delay {
@@ -42,8 +42,8 @@ impl Retry {
         self.first.as_ref().map(|delay| delay.duration)
     }
 
-    pub(crate) fn longest(&self) -> Option<Duration> {
-        self.longest.as_ref().map(|delay| delay.duration)
+    pub(crate) fn max_delay(&self) -> Option<Duration> {
+        self.max_delay.as_ref().map(|delay| delay.duration)
     }
 
     /// Reads the parentheses behind `retry`.
@@ -56,11 +56,11 @@ impl Retry {
     ) -> Result<(), Finding> {
         let parts = reader::parentheses(whole, key, meant, input)?;
         let read = reader::read(Some(whole), parts.stream(), self, diag);
-        if read.lacks("first") && read.lacks("longest") {
+        if read.lacks("first") && read.lacks("max_delay") {
             diag.push(
                 Finding::new(
                     quote!(#key #parts),
-                    "`retry` needs `first` or `longest`, the delays between the runs",
+                    "`retry` needs `first` or `max_delay`, the delays between the runs",
                 )
                 .help(format!("`{}`", whole.example)),
             );
@@ -70,18 +70,18 @@ impl Retry {
     }
 
     fn contradiction(&self) -> Option<Finding> {
-        let (first, longest) = (self.first.as_ref()?, self.longest.as_ref()?);
-        if first.duration <= longest.duration {
+        let (first, max_delay) = (self.first.as_ref()?, self.max_delay.as_ref()?);
+        if first.duration <= max_delay.duration {
             return None;
         }
-        let (at_first, at_most) = (first.text()?, longest.text()?);
+        let (at_first, at_most) = (first.text()?, max_delay.text()?);
         Some(
             Finding::new(
                 &first.written,
-                format!("the first delay of `{at_first}` is longer than the longest, `{at_most}`"),
+                format!("the first delay of `{at_first}` is longer than the maximum, `{at_most}`"),
             )
             .help(format!(
-                "write `longest = \"{at_first}\"`, or a shorter `first`"
+                "write `max_delay = \"{at_first}\"`, or a shorter `first`"
             )),
         )
     }
@@ -102,7 +102,7 @@ fn meant(given: TokenTree) -> Option<String> {
     let text = match given {
         TokenTree::Literal(number) if number.to_string().parse::<u32>().is_ok() => {
             return Some(format!(
-                "`max_attempts = {number}`; the delays are `retry(first = \"200ms\", longest = \"5m\")`"
+                "`max_attempts = {number}`; the delays are `retry(first = \"200ms\", max_delay = \"5m\")`"
             ));
         }
         TokenTree::Literal(text) => {
@@ -115,7 +115,7 @@ fn meant(given: TokenTree) -> Option<String> {
         TokenTree::Group(group) => group.stream().to_string(),
         _ => return None,
     };
-    let is_option = ["first =", "longest ="].map(|option| text.starts_with(option));
+    let is_option = ["first =", "max_delay ="].map(|option| text.starts_with(option));
     is_option
         .contains(&true)
         .then(|| format!("`retry({})`", text.trim()))

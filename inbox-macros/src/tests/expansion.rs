@@ -62,7 +62,7 @@ fn a_handler_with_extractors_and_every_option() {
 #[deprecated]
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
-    timeout = "2m", max_attempts = 3, retry(first = "200ms", longest = "5m"), isolation = "serializable",
+    timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
     order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
     not_before = "header:x-due", crate = crate::facade
 )]
@@ -252,7 +252,7 @@ fn a_wrong_option_changes_only_itself() {
 fn no_damage_makes_it_panic() {
     let source = r#"
 #[inbox_handler(consumer = "billing", on = ["A", "B"], id = "header:x", timeout = "2m", max_attempts = 3,
-    retry(first = "1s", longest = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
+    retry(first = "1s", max_delay = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
     own_transaction = false, mode = "stored", on_dead_letter = "stop", not_before = "payload:/b", crate = ::a::b)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
 pub(crate) async unsafe extern "C" fn charge<'a, T>(

@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> Access<Db> {
         tables.check()?;
         let requisites = Requisites {
             claim_timeout: CLAIM_TIMEOUT,
-            longest_handler: Duration::ZERO,
+            max_handler: Duration::ZERO,
             behind_pooler,
         };
         let mut conn = ClosedUnlessDone::new(pool.acquire().await?);

@@ -81,7 +81,7 @@ async fn inspect_database<Db: InboxDatabase>(
     }
     let requisites = Requisites {
         claim_timeout: settings.claim_timeout,
-        longest_handler: config.longest_timeout(),
+        max_handler: config.max_timeout(),
         behind_pooler: settings.behind_pooler,
     };
     inspect(pool, tables, &requisites, clock)
@@ -103,7 +103,7 @@ fn demands_on<Db: InboxDatabase>(
         .specs()
         .filter(|spec| listens_to(spec, name) && !spec.is_stored())
         .collect();
-    let longest_timeout = handlers.iter().map(|spec| spec.timeout).max();
+    let max_timeout = handlers.iter().map(|spec| spec.timeout).max();
     let most_attempts = handlers
         .iter()
         .map(|spec| spec.max_attempts.unwrap_or(FEW_ATTEMPTS))
@@ -114,7 +114,7 @@ fn demands_on<Db: InboxDatabase>(
         source: name.to_owned(),
         needs: ConsumerLimits::new(
             NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
-            longest_timeout.unwrap_or_default(),
+            max_timeout.unwrap_or_default(),
             // Until it is stored, a message must survive some crashes too.
             most_attempts.unwrap_or(FEW_ATTEMPTS),
         ),

@@ -205,8 +205,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// How long a delivery whose handler failed may wait in memory on a broker without delays (default 1 s); it
     /// keeps its place in the prefetch meanwhile. A longer delay is waited for in the database: the message is parked in
     /// `inbox_messages` and then acked.
-    pub const fn longest_delay_in_memory(mut self, delay: Duration) -> Self {
-        self.config.settings.longest_delay_in_memory = delay;
+    pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
+        self.config.settings.max_delay_in_memory = delay;
         self
     }
 
@@ -283,7 +283,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets delays and limits of retries; a handler's own delays (`retry(first = .., longest = ..)`) come first.
+    /// Sets delays and limits of retries; a handler's own delays (`retry(first = .., max_delay = ..)`) come first.
     pub const fn retry(mut self, policy: RetryPolicy) -> Self {
         self.config.settings.retry = policy;
         self

@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> Config<Db> {
         !self.publishers.is_empty() && self.handlers.is_empty() && self.sources.is_empty()
     }
 
-    pub(super) fn longest_timeout(&self) -> Duration {
+    pub(super) fn max_timeout(&self) -> Duration {
         self.specs()
             .map(|spec| spec.timeout)
             .max()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use inbox_core::{InboxDatabase, PayloadHash, Report, ReportRows};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{LONGEST_RETENTION, Subscriber, Taker};
+use crate::model::{MAX_RETENTION, Subscriber, Taker};
 
 /// A taker that has processed a message.
 #[derive(Serialize, Deserialize)]
@@ -47,5 +47,5 @@ async fn file<Db: InboxDatabase>(
 ) -> sqlx::Result<()> {
     let hash = PayloadHash::of(&serde_json::to_vec(document).unwrap_or_default());
     let name = String::from_iter(hash.as_bytes().iter().map(|byte| format!("{byte:02x}")));
-    rows.put(&name, document, LONGEST_RETENTION).await
+    rows.put(&name, document, MAX_RETENTION).await
 }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::history::file_proven;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::{Checkout, limited};
-use crate::model::{Context, LONGEST_RETENTION, Taker};
+use crate::model::{Context, MAX_RETENTION, Taker};
 use crate::observe::{Condition, Counts, show_survey};
 
 /// How long a minute's figures are kept.
@@ -98,7 +98,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .keys()
                 .filter(|name| !name.is_empty() || counts.len() == 1)
             {
-                rows.put(name, &self.retentions, LONGEST_RETENTION).await?;
+                rows.put(name, &self.retentions, MAX_RETENTION).await?;
             }
         }
         let proven = file_proven(&mut rows, &cx.subscribers, &self.proven).await?;

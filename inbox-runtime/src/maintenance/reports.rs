@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Expiring, Filed, Report, TableSize, Unfinished};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{LONGEST_RETENTION, Settings};
+use crate::model::{MAX_RETENTION, Settings};
 use crate::observe::Counts;
 
 /// One process in one minute.
@@ -97,7 +97,7 @@ impl Retentions {
     pub(crate) fn keep_everything(&mut self) {
         self.0
             .values_mut()
-            .for_each(|time| *time = LONGEST_RETENTION);
+            .for_each(|time| *time = MAX_RETENTION);
     }
 
     /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.

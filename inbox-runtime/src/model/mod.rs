@@ -28,7 +28,7 @@ pub(crate) use recovery::Recovery;
 pub use relay::RelayPolicy;
 pub use retry::RetryPolicy;
 pub(crate) use route::Route;
-pub(crate) use settings::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings};
+pub(crate) use settings::{MAX_RETENTION, MIN_RETENTION, Settings};
 pub(crate) use sharing::{Sharing, SharingLimits};
 pub(crate) use subscriber::{Subscribed, Subscriber, Subscription, Taker, listens_to};
 pub(crate) use typos::resemble;

@@ -14,7 +14,7 @@ use crate::wait::backoff;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
     pub(crate) first: Duration,
-    pub(crate) longest: Duration,
+    pub(crate) max_delay: Duration,
     pub(crate) transient_runs: u32,
 }
 
@@ -22,7 +22,7 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             first: Duration::from_secs(1),
-            longest: Duration::from_secs(5 * 60),
+            max_delay: Duration::from_secs(5 * 60),
             transient_runs: 5,
         }
     }
@@ -41,8 +41,8 @@ impl RetryPolicy {
 
     /// The longest delay after a failure of a handler (default 5 min).
     #[must_use]
-    pub const fn longest_delay(mut self, delay: Duration) -> Self {
-        self.longest = delay;
+    pub const fn max_delay(mut self, delay: Duration) -> Self {
+        self.max_delay = delay;
         self
     }
 
@@ -57,16 +57,16 @@ impl RetryPolicy {
     /// What contradicts itself.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        if self.first.is_zero() || self.first > self.longest {
+        if self.first.is_zero() || self.first > self.max_delay {
             problems.push(format!(
-                "the first retry delay of {:?} must be above zero and at most the longest of {:?}",
-                self.first, self.longest
+                "the first retry delay of {:?} must be above zero and at most the maximum of {:?}",
+                self.first, self.max_delay
             ));
         }
-        if self.longest > Self::DAY {
+        if self.max_delay > Self::DAY {
             problems.push(format!(
-                "the longest retry delay of {:?} is more than a day",
-                self.longest
+                "the maximum retry delay of {:?} is more than a day",
+                self.max_delay
             ));
         }
         if self.transient_runs == 0 {
@@ -80,13 +80,13 @@ impl RetryPolicy {
     /// The policy of one handler, whose own delays come first.
     pub(crate) fn of_handler(mut self, delays: RetryDelays) -> Self {
         self.first = delays.first.unwrap_or(self.first);
-        self.longest = delays.longest.unwrap_or(self.longest);
+        self.max_delay = delays.max_delay.unwrap_or(self.max_delay);
         self
     }
 
     /// The delay after the n-th counted failure of a handler.
     pub(crate) fn after_failure(&self, failures: u32) -> Duration {
-        backoff::between(self.first, self.longest, failures)
+        backoff::between(self.first, self.max_delay, failures)
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
                 assert!(wait >= step && wait <= step * 2, "{n}: {wait:?}");
             }
         }
-        assert_eq!(policy.after_failure(u32::MAX), policy.longest);
+        assert_eq!(policy.after_failure(u32::MAX), policy.max_delay);
         assert!(
             (0..200)
                 .map(|_| policy.after_failure(3))
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(policy.of_handler(RetryDelays::new()), policy);
         let own = policy.of_handler(RetryDelays::new().first(Duration::from_millis(200)));
         assert_eq!(own, policy.first_delay(Duration::from_millis(200)));
-        let own = policy.of_handler(RetryDelays::new().longest(Duration::from_secs(9)));
-        assert_eq!(own, policy.longest_delay(Duration::from_secs(9)));
+        let own = policy.of_handler(RetryDelays::new().max_delay(Duration::from_secs(9)));
+        assert_eq!(own, policy.max_delay(Duration::from_secs(9)));
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use super::relay::RelayPolicy;
 use super::retry::RetryPolicy;
 
-pub(crate) const SHORTEST_RETENTION: Duration = Duration::from_secs(60);
-pub(crate) const LONGEST_RETENTION: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
+pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
+pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
     pub(crate) claim_timeout: Duration,
     pub(crate) commit_timeout: Duration,
     pub(crate) shutdown_timeout: Duration,
-    pub(crate) longest_delay_in_memory: Duration,
+    pub(crate) max_delay_in_memory: Duration,
     pub(crate) lease: Duration,
     pub(crate) listen_notify: bool,
     pub(crate) poll_interval: Duration,
@@ -36,7 +36,7 @@ impl Default for Settings {
             claim_timeout: Duration::from_secs(5),
             commit_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(25),
-            longest_delay_in_memory: Duration::from_secs(1),
+            max_delay_in_memory: Duration::from_secs(1),
             lease: Duration::from_secs(30),
             listen_notify: false,
             poll_interval: Duration::from_secs(1),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
 
-use crate::model::{LONGEST_RETENTION, SHORTEST_RETENTION, in_words, place};
+use crate::model::{MAX_RETENTION, MIN_RETENTION, in_words, place};
 
 /// How much longer than the longest redelivery a claim is remembered: for clocks that differ, and for a message that
 /// is on its way.
@@ -83,11 +83,11 @@ impl SourceChecks {
         // Without a window nothing is known that could contradict.
         let window = stated.max(known).filter(|window| !window.is_zero())?;
         let needed = window.saturating_add(RETENTION_MARGIN);
-        let is_possible = (SHORTEST_RETENTION..=LONGEST_RETENTION).contains(&self.retention);
+        let is_possible = (MIN_RETENTION..=MAX_RETENTION).contains(&self.retention);
         if self.retention >= needed || !is_possible {
             return None;
         }
-        let remedy = if needed <= LONGEST_RETENTION {
+        let remedy = if needed <= MAX_RETENTION {
             format!("give `.retention(..)` at least {}", in_words(needed))
         } else {
             "let the broker forget its messages earlier".to_owned()
@@ -185,7 +185,7 @@ mod tests {
             found(enough - Duration::from_nanos(1), Some(days(14))).len(),
             1
         );
-        assert!(found(SHORTEST_RETENTION, None).is_empty());
+        assert!(found(MIN_RETENTION, None).is_empty());
         let never = found(days(365), Some(Duration::MAX));
         assert_eq!(never.len(), 1);
         assert!(never[0].contains("again for ever"), "{never:?}");

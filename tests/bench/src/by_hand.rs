@@ -168,7 +168,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
     };
     let requisites = Requisites {
         claim_timeout: options.claim_timeout,
-        longest_handler: Duration::from_secs(30),
+        max_handler: Duration::from_secs(30),
         behind_pooler: false,
     };
     let mut conn = setting.pool.acquire().await?;

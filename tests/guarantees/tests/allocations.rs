@@ -218,7 +218,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     };
     let requisites = Requisites {
         claim_timeout: options.claim_timeout,
-        longest_handler: Duration::from_secs(30),
+        max_handler: Duration::from_secs(30),
         behind_pooler: false,
     };
     let mut conn = pool.acquire().await.unwrap();

@@ -133,7 +133,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
     Completion {
         name: "the message after half an option in the parentheses of the retries",
         text: r#"
-#[inbox_handler(consumer = "billing", retry(first = "200ms", longest = ))]
+#[inbox_handler(consumer = "billing", retry(first = "200ms", max_delay = ))]
 async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     order.$0
 }
@@ -143,7 +143,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
     Completion {
         name: "the transaction after delays that contradict each other",
         text: r#"
-#[inbox_handler(consumer = "billing", retry(first = "5m", longest = "5s"))]
+#[inbox_handler(consumer = "billing", retry(first = "5m", max_delay = "5s"))]
 async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     tx.$0
     Ok(())

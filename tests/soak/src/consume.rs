@@ -131,10 +131,10 @@ impl Process {
             .retry(
                 RetryPolicy::default()
                     .first_delay(Duration::from_millis(30))
-                    .longest_delay(Duration::from_millis(500)),
+                    .max_delay(Duration::from_millis(500)),
             )
             // Longer delays are waited for in the database.
-            .longest_delay_in_memory(Duration::from_millis(300))
+            .max_delay_in_memory(Duration::from_millis(300))
             // Those that always fail may be the last ones left.
             .pause_after(u32::MAX)
             .on_step(move |step, id| process.reach(step, id))

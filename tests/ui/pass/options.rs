@@ -10,7 +10,7 @@ use std::time::Duration;
     id = "payload:/order/id~0a~1b",
     timeout = "1500ms",
     max_attempts = 1000,
-    retry(first = "200ms", longest = "24h"),
+    retry(first = "200ms", max_delay = "24h"),
     isolation = "repeatable read",
     order_by = "payload:/order/account~1a",
     own_transaction = true,
@@ -24,7 +24,7 @@ async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     id = "header:x-event-id",
     timeout = "2h",
     consumer = "b",
-    retry(longest = "2m",),
+    retry(max_delay = "2m",),
     isolation = "serializable",
     order_by = "header:x-account",
     own_transaction = false
@@ -59,7 +59,7 @@ fn the_handler_knows_its_options() {
     let delays = RetryDelays::new();
     assert_eq!(
         spec.retry,
-        delays.first(millis(200)).longest(seconds(86_400))
+        delays.first(millis(200)).max_delay(seconds(86_400))
     );
     assert_eq!(spec.isolation, Isolation::RepeatableRead);
     assert_eq!(spec.order_by, Some(OrderBy::Payload("/order/account~1a")));
@@ -69,7 +69,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.on, ["OrderPlaced"]);
     assert_eq!(spec.id, IdFrom::Header("x-event-id"));
     assert_eq!(spec.timeout, Duration::from_secs(7200));
-    assert_eq!(spec.retry, delays.longest(seconds(120)));
+    assert_eq!(spec.retry, delays.max_delay(seconds(120)));
     assert_eq!(spec.isolation, Isolation::Serializable);
     assert_eq!(spec.order_by, Some(OrderBy::Header("x-account")));
     assert!(!spec.own_transaction);

@@ -131,13 +131,13 @@ fn check_server(
         let limit = settings.get(name);
         let limit = limit.and_then(|text| text.parse().ok()).filter(|s| *s > 0);
         if let Some(limit) = limit.map(Duration::from_secs)
-            && limit < requisites.longest_handler
+            && limit < requisites.max_handler
         {
             findings.push(Finding::warning(format!(
                 "{name} = {} s is shorter than the longest handler timeout of {} s: a handler that waits for \
                  something else than the database is cut off earlier",
                 limit.as_secs(),
-                requisites.longest_handler.as_secs_f64()
+                requisites.max_handler.as_secs_f64()
             )));
         }
     }
@@ -196,7 +196,7 @@ async fn check_transaction(
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,
         claim_timeout: requisites.claim_timeout,
-        idle_limit: requisites.longest_handler,
+        idle_limit: requisites.max_handler,
     };
     let begin = MySql::begin_text(statements, &options);
     let xid = Xid::new();

@@ -168,13 +168,13 @@ impl Settings {
         }
         if let Some(limit) = self
             .idle_limit
-            .filter(|limit| *limit < requisites.longest_handler)
+            .filter(|limit| *limit < requisites.max_handler)
         {
             findings.push(Finding::warning(format!(
                 "idle_in_transaction_session_timeout = {} ms is shorter than the longest handler timeout of {} ms: \
                  a handler that waits for something else than the database is cut off earlier",
                 limit.as_millis(),
-                requisites.longest_handler.as_millis()
+                requisites.max_handler.as_millis()
             )));
         }
     }

@@ -9,7 +9,7 @@ use syn::{Expr, Lit};
 
 /// Which durations there are, and what is said about the others.
 pub(crate) struct Limits {
-    longest: Duration,
+    max: Duration,
     /// What would take longer than it may.
     longer: &'static str,
     /// The unit that is meant where none is written.
@@ -24,7 +24,7 @@ pub(crate) struct Limits {
 
 /// How long one run may take.
 pub(crate) const TIMEOUT: Limits = Limits {
-    longest: Duration::from_secs(12 * 60 * 60),
+    max: Duration::from_secs(12 * 60 * 60),
     longer: "is longer than a handler may run: at most `12h`",
     unit: "s",
     example: "30s",
@@ -34,7 +34,7 @@ pub(crate) const TIMEOUT: Limits = Limits {
 
 /// How long a batch that is not full may wait.
 pub(crate) const LINGER: Limits = Limits {
-    longest: Duration::from_secs(10),
+    max: Duration::from_secs(10),
     longer: "is longer than a batch may wait: at most `10s`",
     unit: "ms",
     example: "5ms",
@@ -44,7 +44,7 @@ pub(crate) const LINGER: Limits = Limits {
 
 /// How long a message waits after its first failure.
 pub(crate) const FIRST_DELAY: Limits = Limits {
-    longest: LONGEST_OF_DELAYS,
+    max: DELAY_LIMIT,
     longer: "is longer than a message may wait: at most `24h`",
     unit: "ms",
     example: "200ms",
@@ -53,16 +53,16 @@ pub(crate) const FIRST_DELAY: Limits = Limits {
 };
 
 /// How long a message waits at most after a failure.
-pub(crate) const LONGEST_DELAY: Limits = Limits {
-    longest: LONGEST_OF_DELAYS,
+pub(crate) const MAX_DELAY: Limits = Limits {
+    max: DELAY_LIMIT,
     longer: "is longer than a message may wait: at most `24h`",
     unit: "s",
     example: "5m",
-    zero: |given| format!("a longest delay of `{given}` leaves no delay at all"),
-    instead_of_zero: r#"`longest = "5m"`"#,
+    zero: |given| format!("a maximum delay of `{given}` leaves no delay at all"),
+    instead_of_zero: r#"`max_delay = "5m"`"#,
 };
 
-const LONGEST_OF_DELAYS: Duration = Duration::from_secs(24 * 60 * 60);
+const DELAY_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
 
 const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 
@@ -151,7 +151,7 @@ fn duration(given: &str, limits: &Limits) -> Result<Duration, String> {
     let too_long = || format!("`{shown}` {}", limits.longer);
     let Some((_, millis)) = UNITS.into_iter().find(|(name, _)| *name == unit) else {
         return Err(match in_millis(&compact) {
-            Some(millis) if Duration::from_millis(millis) > limits.longest => too_long(),
+            Some(millis) if Duration::from_millis(millis) > limits.max => too_long(),
             _ if unit.contains(|letter: char| letter.is_ascii_digit()) => {
                 format!("a duration is one number and one unit, found `{shown}`")
             }
@@ -170,7 +170,7 @@ fn duration(given: &str, limits: &Limits) -> Result<Duration, String> {
         .and_then(|number| number.checked_mul(millis))
         .map(Duration::from_millis);
     match duration {
-        Some(duration) if duration <= limits.longest => Ok(duration),
+        Some(duration) if duration <= limits.max => Ok(duration),
         _ => Err(too_long()),
     }
 }
@@ -180,8 +180,8 @@ pub(crate) fn meant(given: &str, limits: &Limits) -> Option<String> {
     let digits = given.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let is_huge = digits.len() > 15 && digits.bytes().all(|digit| digit.is_ascii_digit());
     let millis = if is_huge { u64::MAX } else { in_millis(given)? };
-    let longest = u64::try_from(limits.longest.as_millis()).unwrap_or(u64::MAX);
-    match millis.min(longest) {
+    let max = u64::try_from(limits.max.as_millis()).unwrap_or(u64::MAX);
+    match millis.min(max) {
         0 => None,
         millis => UNITS
             .into_iter()

@@ -334,11 +334,11 @@ fn words_for_the_retries() {
             "here use `max_attempts = 5`",
         ),
         (
-            "backoff retry_policy retryDelay delay max_delay",
-            "here use `retry(first = \"200ms\", longest = \"5m\")`",
+            "backoff retry_policy retryDelay delay longest",
+            "here use `retry(first = \"200ms\", max_delay = \"5m\")`",
         ),
         ("first", "write it as `retry(first = \"200ms\")`"),
-        ("longest", "write it as `retry(longest = \"5m\")`"),
+        ("max_delay", "write it as `retry(max_delay = \"5m\")`"),
         ("rerty Retry", "did you mean `retry`?"),
     ] {
         for word in words.split(' ') {

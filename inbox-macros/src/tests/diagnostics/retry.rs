@@ -5,14 +5,14 @@ use crate::tests::support::{assert_further_options, assert_options};
 #[test]
 fn a_retry_has_its_delays_in_parentheses() {
     let written = "`retry` is written with parentheses";
-    let needs = "`retry` needs `first` or `longest`, the delays between the runs";
-    let example = "`retry(first = \"200ms\", longest = \"5m\")`";
+    let needs = "`retry` needs `first` or `max_delay`, the delays between the runs";
+    let example = "`retry(first = \"200ms\", max_delay = \"5m\")`";
     let attempts =
-        "`max_attempts = 3`; the delays are `retry(first = \"200ms\", longest = \"5m\")`";
+        "`max_attempts = 3`; the delays are `retry(first = \"200ms\", max_delay = \"5m\")`";
     assert_further_options(&[
         ("retry(first = \"200ms\")", &[]),
-        ("retry(longest = \"24h\",)", &[]),
-        ("retry(longest = \"200ms\", first = \"200ms\")", &[]),
+        ("retry(max_delay = \"24h\",)", &[]),
+        ("retry(max_delay = \"200ms\", first = \"200ms\")", &[]),
         ("retry", &[(written, example, "retry")]),
         ("retry = 3", &[(written, attempts, "=")]),
         ("retry 3", &[(written, attempts, "3")]),
@@ -25,8 +25,8 @@ fn a_retry_has_its_delays_in_parentheses() {
         ),
         ("retry: \"often\"", &[(written, example, ":")]),
         (
-            "retry = (longest = \"5m\")",
-            &[(written, "`retry(longest = \"5m\")`", "=")],
+            "retry = (max_delay = \"5m\")",
+            &[(written, "`retry(max_delay = \"5m\")`", "=")],
         ),
         (
             "retry { first = \"1s\" }",
@@ -34,7 +34,7 @@ fn a_retry_has_its_delays_in_parentheses() {
         ),
         ("retry()", &[(needs, example, "retry()")]),
         (
-            "retry(first = \"1s\"), retry(longest = \"1m\")",
+            "retry(first = \"1s\"), retry(max_delay = \"1m\")",
             &[("`retry` is given twice", "keep one", "retry")],
         ),
     ]);
@@ -43,9 +43,9 @@ fn a_retry_has_its_delays_in_parentheses() {
 #[test]
 fn the_delays_of_a_retry_are_checked_like_the_other_options() {
     let unknown = |name: &str| format!("unknown option `{name}` of `retry`");
-    let (first, longest) = (
+    let (first, max_delay) = (
         "here use `first = \"200ms\"`",
-        "here use `longest = \"5m\"`",
+        "here use `max_delay = \"5m\"`",
     );
     assert_further_options(&[
         (
@@ -77,15 +77,22 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             &[("`first` needs a value", "`first = \"200ms\"`", "first")],
         ),
         (
-            "retry(longest: \"5m\")",
-            &[("`longest` is written with `=`", "`longest = \"5m\"`", ":")],
+            "retry(max_delay: \"5m\")",
+            &[(
+                "`max_delay` is written with `=`",
+                "`max_delay = \"5m\"`",
+                ":",
+            )],
         ),
         (
             "retry(delay = \"1s\")",
             &[(&unknown("delay"), first, "delay")],
         ),
         ("retry(min = \"1s\")", &[(&unknown("min"), first, "min")]),
-        ("retry(max = \"1s\")", &[(&unknown("max"), longest, "max")]),
+        (
+            "retry(max = \"1s\")",
+            &[(&unknown("max"), max_delay, "max")],
+        ),
         (
             "retry(max = 7)",
             &[(
@@ -95,8 +102,8 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             )],
         ),
         (
-            "retry(maxDelay = \"1s\")",
-            &[(&unknown("maxDelay"), longest, "maxDelay")],
+            "retry(maxWait = \"1s\")",
+            &[(&unknown("maxWait"), max_delay, "maxWait")],
         ),
         (
             "retry(frist = \"1s\")",
@@ -122,16 +129,16 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             "retry(retry = \"1s\")",
             &[(
                 &unknown("retry"),
-                "the options are `first`, `longest`",
+                "the options are `first`, `max_delay`",
                 "retry",
             )],
         ),
         (
-            "retry(first = \"1s\" longest = \"5m\")",
+            "retry(first = \"1s\" max_delay = \"5m\")",
             &[(
-                "expected `,` before `longest`",
-                "write `, longest`",
-                "longest",
+                "expected `,` before `max_delay`",
+                "write `, max_delay`",
+                "max_delay",
             )],
         ),
         (
@@ -151,10 +158,10 @@ fn the_delays_of_a_retry_are_bounded() {
             "`first = \"200ms\"`",
         ),
         (
-            "longest",
+            "max_delay",
             "\"300\"",
             "durations need a unit, found `300`",
-            "`longest = \"5m\"`",
+            "`max_delay = \"5m\"`",
         ),
         (
             "first",
@@ -163,10 +170,10 @@ fn the_delays_of_a_retry_are_bounded() {
             "`first = \"200ms\"`",
         ),
         (
-            "longest",
+            "max_delay",
             "0",
-            "a longest delay of `0` leaves no delay at all",
-            "`longest = \"5m\"`",
+            "a maximum delay of `0` leaves no delay at all",
+            "`max_delay = \"5m\"`",
         ),
         (
             "first",
@@ -175,16 +182,16 @@ fn the_delays_of_a_retry_are_bounded() {
             "`first = \"24h\"`",
         ),
         (
-            "longest",
+            "max_delay",
             "\"2 days\"",
             "`2 days` is longer than a message may wait: at most `24h`",
-            "`longest = \"24h\"`",
+            "`max_delay = \"24h\"`",
         ),
         (
-            "longest",
+            "max_delay",
             "\"1d\"",
             "unknown unit `d` in `1d`: the units are `ms`, `s`, `m`, `h`",
-            "`longest = \"24h\"`",
+            "`max_delay = \"24h\"`",
         ),
         (
             "first",
@@ -198,15 +205,15 @@ fn the_delays_of_a_retry_are_bounded() {
             &[(headline, help, value)],
         )]);
     }
-    let longer = "the first delay of `10m` is longer than the longest, `300s`";
-    let help = "write `longest = \"10m\"`, or a shorter `first`";
+    let longer = "the first delay of `10m` is longer than the maximum, `300s`";
+    let help = "write `max_delay = \"10m\"`, or a shorter `first`";
     assert_further_options(&[
         (
-            "retry(first = \"10m\", longest = \"300s\")",
+            "retry(first = \"10m\", max_delay = \"300s\")",
             &[(longer, help, "\"10m\"")],
         ),
         (
-            "retry(longest = \"300s\", first = \"10m\"), timeout = 5",
+            "retry(max_delay = \"300s\", first = \"10m\"), timeout = 5",
             &[
                 (longer, help, "\"10m\""),
                 (
@@ -218,10 +225,10 @@ fn the_delays_of_a_retry_are_bounded() {
         ),
         // A delay that is wrong by itself is compared with none.
         (
-            "retry(first = \"10m\", longest = \"0s\")",
+            "retry(first = \"10m\", max_delay = \"0s\")",
             &[(
-                "a longest delay of `0s` leaves no delay at all",
-                "`longest = \"5m\"`",
+                "a maximum delay of `0s` leaves no delay at all",
+                "`max_delay = \"5m\"`",
                 "\"0s\"",
             )],
         ),

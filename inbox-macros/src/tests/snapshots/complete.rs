@@ -1,7 +1,7 @@
 /* #[deprecated]
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
-    timeout = "2m", max_attempts = 3, retry(first = "200ms", longest = "5m"), isolation = "serializable",
+    timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
     order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
     not_before = "header:x-due", crate = crate::facade
 )]
@@ -46,7 +46,7 @@ const _: () = {
                     .retry(
                         __inbox::__private::RetryDelays::new()
                             .first(::core::time::Duration::from_millis(200u64))
-                            .longest(::core::time::Duration::from_millis(300000u64)),
+                            .max_delay(::core::time::Duration::from_millis(300000u64)),
                     )
                     .isolation(__inbox::__private::Isolation::Serializable)
                     .order_by(__inbox::__private::OrderBy::Payload("/account"))

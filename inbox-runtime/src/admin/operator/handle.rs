@@ -62,7 +62,7 @@ impl<Db: InboxDatabase> Operator<Db> {
         tables.check()?;
         let requisites = Requisites {
             claim_timeout: CLAIM_TIMEOUT,
-            longest_handler: Duration::from_secs(30),
+            max_handler: Duration::from_secs(30),
             behind_pooler,
         };
         Ok(

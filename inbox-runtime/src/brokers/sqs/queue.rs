@@ -14,7 +14,7 @@ use super::broker::{Sqs, describe, is_denial, is_fifo};
 
 /// From its receive on, a message cannot be hidden for longer, however often that is extended.
 pub(super) const LONGEST_VISIBILITY: Duration = Duration::from_hours(12);
-pub(super) const LONGEST_RETENTION: Duration = Duration::from_hours(14 * 24);
+pub(super) const MAX_RETENTION: Duration = Duration::from_hours(14 * 24);
 
 /// How long an answer may take, beyond the wait of a long poll.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ impl Queue {
         let arn = redrive["deadLetterTargetArn"].as_str().unwrap_or_default();
         Ok(Settings {
             visibility: time(Name::VisibilityTimeout).unwrap_or_default(),
-            retention: time(Name::MessageRetentionPeriod).unwrap_or(LONGEST_RETENTION),
+            retention: time(Name::MessageRetentionPeriod).unwrap_or(MAX_RETENTION),
             largest_message: number(Name::MaximumMessageSize),
             max_receive_count: count.as_u64().or_else(|| count.as_str()?.parse().ok()),
             dead_letter_queue: arn.rsplit_once(':').map(|(_, name)| name.to_owned()),

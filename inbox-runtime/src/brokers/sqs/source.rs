@@ -13,7 +13,7 @@ use inbox_core::{
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
 use super::message::{MESSAGE_ID, Reading};
-use super::queue::{LONGEST_RETENTION, LONGEST_VISIBILITY, Queue};
+use super::queue::{MAX_RETENTION, LONGEST_VISIBILITY, Queue};
 use super::session::Session;
 use crate::brokers::common::{id_options, sole_reader};
 
@@ -163,7 +163,7 @@ impl SqsSource {
         Ok(match self.queue.retention_of(name).await? {
             Some(time) => (time, "MessageRetentionPeriod, plus the dead-letter queue's"),
             None => (
-                LONGEST_RETENTION,
+                MAX_RETENTION,
                 "MessageRetentionPeriod, plus 14 days for a dead-letter queue that refuses sqs:GetQueueAttributes",
             ),
         })

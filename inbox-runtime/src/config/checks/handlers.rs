@@ -134,27 +134,27 @@ pub(super) fn retries(specs: &[HandlerSpec], builders: &RetryPolicy) -> Vec<Stri
 }
 
 fn retry_problem(own: RetryDelays, builders: &RetryPolicy) -> Option<String> {
-    for (name, delay) in [("first", own.first), ("longest", own.longest)] {
+    for (name, delay) in [("first", own.first), ("max_delay", own.max_delay)] {
         if let Some(delay) = delay.filter(|delay| delay.is_zero() || *delay > RetryPolicy::DAY) {
             return Some(format!(
                 "a {name} retry delay of {delay:?}; it must be above zero and at most a day"
             ));
         }
     }
-    let RetryPolicy { first, longest, .. } = builders.of_handler(own);
-    if first <= longest {
+    let RetryPolicy { first, max_delay, .. } = builders.of_handler(own);
+    if first <= max_delay {
         return None;
     }
-    match (own.first, own.longest) {
+    match (own.first, own.max_delay) {
         (Some(_), Some(_)) => Some(format!(
-            "the first retry delay of {first:?} is above the longest of {longest:?}; lower the one or raise the other"
+            "the first retry delay of {first:?} is above the maximum of {max_delay:?}; lower the one or raise the other"
         )),
         (Some(_), None) => Some(format!(
-            "the first retry delay of {first:?} is above the builder's longest of {longest:?}; give the handler a \
-             `longest` too, or raise `longest_delay(..)` of the builder's policy"
+            "the first retry delay of {first:?} is above the builder's maximum of {max_delay:?}; give the handler a \
+             `max_delay` too, or raise `max_delay(..)` of the builder's policy"
         )),
         (None, Some(_)) => Some(format!(
-            "the longest retry delay of {longest:?} is below the builder's first of {first:?}; give the handler a \
+            "the maximum retry delay of {max_delay:?} is below the builder's first of {first:?}; give the handler a \
              `first` too, or lower `first_delay(..)` of the builder's policy"
         )),
         // Reported with the builder's policy.
@@ -253,37 +253,37 @@ mod tests {
 
     #[test]
     fn delays_that_do_not_fit_the_builders_are_named_with_both_values() {
-        let (first, longest) = (Duration::from_secs(7), Duration::from_secs(9));
+        let (first, max_delay) = (Duration::from_secs(7), Duration::from_secs(9));
         let builders = RetryPolicy::default()
             .first_delay(first)
-            .longest_delay(longest);
+            .max_delay(max_delay);
         let found = |delays: RetryDelays| retries(&[spec("billing").retry(delays)], &builders);
         let seconds = Duration::from_secs;
         for fitting in [
             RetryDelays::new(),
             RetryDelays::new().first(seconds(9)),
-            RetryDelays::new().longest(seconds(7)),
-            RetryDelays::new().first(seconds(20)).longest(seconds(20)),
+            RetryDelays::new().max_delay(seconds(7)),
+            RetryDelays::new().first(seconds(20)).max_delay(seconds(20)),
         ] {
             assert_eq!(found(fitting), [""; 0], "{fitting:?}");
         }
         for (delays, words) in [
             (
                 RetryDelays::new().first(seconds(10)),
-                ["10s", "builder's longest of 9s"],
+                ["10s", "builder's maximum of 9s"],
             ),
             (
-                RetryDelays::new().longest(seconds(6)),
+                RetryDelays::new().max_delay(seconds(6)),
                 ["6s", "builder's first of 7s"],
             ),
             (
-                RetryDelays::new().first(seconds(3)).longest(seconds(2)),
-                ["3s", "longest of 2s"],
+                RetryDelays::new().first(seconds(3)).max_delay(seconds(2)),
+                ["3s", "maximum of 2s"],
             ),
             (RetryDelays::new().first(seconds(0)), ["0ns", "first"]),
             (
-                RetryDelays::new().longest(seconds(90_000)),
-                ["90000s", "longest"],
+                RetryDelays::new().max_delay(seconds(90_000)),
+                ["90000s", "max_delay"],
             ),
         ] {
             let found = found(delays);
@@ -297,7 +297,7 @@ mod tests {
             );
         }
         // Of a policy that contradicts itself, the builder speaks.
-        let builders = builders.longest_delay(seconds(1));
+        let builders = builders.max_delay(seconds(1));
         assert_eq!(retries(&[spec("billing")], &builders), [""; 0]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{LONGEST_RETENTION, SHORTEST_RETENTION, Settings, in_words, out_of_range};
+use crate::model::{MAX_RETENTION, MIN_RETENTION, Settings, in_words, out_of_range};
 
 pub(super) fn times(settings: &Settings) -> Vec<String> {
     let (ms, minutes, hours) = (
@@ -10,7 +10,7 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
         Duration::from_mins,
         Duration::from_hours,
     );
-    let in_memory = settings.longest_delay_in_memory;
+    let in_memory = settings.max_delay_in_memory;
     let problems = [
         out_of_range("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
         out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
@@ -18,16 +18,16 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
             "keep_stored",
             settings.keep_stored,
             ms(0),
-            LONGEST_RETENTION,
+            MAX_RETENTION,
         ),
-        out_of_range("keep_sent", settings.keep_sent, ms(0), LONGEST_RETENTION),
+        out_of_range("keep_sent", settings.keep_sent, ms(0), MAX_RETENTION),
         out_of_range("shutdown_timeout", settings.shutdown_timeout, ms(0), hours(24)),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
         settings
             .report_interval
             .and_then(|interval| out_of_range("report_interval", interval, ms(100), minutes(1))),
         out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
-        out_of_range("longest_delay_in_memory", in_memory, ms(1), hours(24)),
+        out_of_range("max_delay_in_memory", in_memory, ms(1), hours(24)),
     ];
     problems.into_iter().flatten().collect()
 }
@@ -88,17 +88,17 @@ pub(super) fn connections(
 /// How long claims are kept must make sense by itself.
 pub(super) fn retention(retention: Duration) -> Vec<String> {
     let given = in_words(retention);
-    if retention < SHORTEST_RETENTION {
+    if retention < MIN_RETENTION {
         return vec![format!(
             "retention({given}) is shorter than {}: messages would be forgotten while they are delivered again; the \
              default is 15 days, and `.without_purge()` keeps everything",
-            in_words(SHORTEST_RETENTION)
+            in_words(MIN_RETENTION)
         )];
     }
-    if retention > LONGEST_RETENTION {
+    if retention > MAX_RETENTION {
         return vec![format!(
             "retention({given}) is longer than {}; to keep everything use `.without_purge()`",
-            in_words(LONGEST_RETENTION)
+            in_words(MAX_RETENTION)
         )];
     }
     Vec::new()
@@ -125,7 +125,7 @@ mod tests {
                 assert!(found[0].contains(word), "{word}: {found:?}");
             }
         }
-        assert!(retention(LONGEST_RETENTION).is_empty());
+        assert!(retention(MAX_RETENTION).is_empty());
     }
 
     #[test]

@@ -49,9 +49,9 @@ pub(super) fn unless_for_another_version<Db: InboxDatabase>(
 /// The delay of a message that keeps its last attempt. A few come back soon, to find out when the handler works again.
 pub(super) fn delay_of_spared<Db: InboxDatabase>(handler: &Registered<Db>) -> Duration {
     if handler.counters.refusals.probe.take_turn() {
-        PAUSED_IN_THE_DATABASE.min(handler.retry.longest)
+        PAUSED_IN_THE_DATABASE.min(handler.retry.max_delay)
     } else {
-        handler.retry.longest
+        handler.retry.max_delay
     }
 }
 

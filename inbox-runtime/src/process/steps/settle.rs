@@ -28,7 +28,7 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     let cx = worker.cx;
     let (mut requeued, mut handed_back) = (Vec::new(), Vec::new());
     for job in jobs {
-        match next(&job, cx.settings.longest_delay_in_memory) {
+        match next(&job, cx.settings.max_delay_in_memory) {
             Next::Ack => worker.unacked.push(job.release()),
             Next::Requeue => requeued.push(job),
             Next::Nack(delay) => handed_back.push((job.release(), delay)),
@@ -45,7 +45,7 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     worker.unacked.ack_if_durable().await;
 }
 
-fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
+fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
     let (until, why) = match job.status {
         Status::Finished => return Next::Ack,
         Status::Open => return Next::Requeue,
@@ -71,6 +71,6 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, longest_in_memory: Duration) -> Next {
         Duration::ZERO if why == Retry::Paused && job.must_be_acked() => Next::Requeue,
         Duration::ZERO => Next::Nack(None),
         // A longer delay is waited in pieces, with a look at the delivery after each.
-        left => Next::Delay(delay.min(left).min(longest_in_memory)),
+        left => Next::Delay(delay.min(left).min(max_in_memory)),
     }
 }

@@ -220,11 +220,11 @@ pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> In
     without_handlers(pool, source)
         .register(Bill(probe.clone()))
         .messages_per_transaction(1)
-        .longest_delay_in_memory(NEVER_PARKED)
+        .max_delay_in_memory(NEVER_PARKED)
         .retry(
             RetryPolicy::default()
                 .first_delay(Duration::from_millis(100))
-                .longest_delay(Duration::from_millis(400)),
+                .max_delay(Duration::from_millis(400)),
         )
 }
 

@@ -105,7 +105,7 @@ on_each_database! {
             .prefetch(if orders.under_load { PREFETCH_UNDER_LOAD } else { PREFETCH })
             .claim_timeout(Duration::from_secs(5))
             // What fails here is tried by another copy, and not parked.
-            .longest_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 }))
+            .max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 }))
             .shutdown_timeout(Duration::from_secs(if orders.no_grace { 0 } else { 25 }))
             .on_step(hook);
         let inbox = if orders.notifications {

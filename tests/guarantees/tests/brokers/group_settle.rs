@@ -279,7 +279,7 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
         .messages_per_transaction(16)
         .prefetch(120)
         // It waits here, not in the database.
-        .longest_delay_in_memory(Duration::from_secs(60 * 60));
+        .max_delay_in_memory(Duration::from_secs(60 * 60));
     let running = Running::start(inbox.build().await.unwrap());
     eventually("all are acked but the one that waits", || async {
         record.acks().len() == 119

@@ -86,7 +86,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .state(scene.clone())
-            .longest_delay_in_memory(NEVER_PARKED);
+            .max_delay_in_memory(NEVER_PARKED);
         (inbox, record)
     }
 

@@ -184,7 +184,7 @@ async fn inbox<Db: TestDatabase>(
 ) -> Inbox<Db> {
     let retry = RetryPolicy::default()
         .first_delay(Duration::from_millis(2))
-        .longest_delay(Duration::from_millis(10));
+        .max_delay(Duration::from_millis(10));
     let builder = Inbox::builder(pool.clone())
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)

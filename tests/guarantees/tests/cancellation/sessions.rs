@@ -135,7 +135,7 @@ impl<Db: Answering> Bench<Db> {
         let claim_timeout = Duration::from_secs(5);
         let requisites = Requisites {
             claim_timeout,
-            longest_handler: Duration::from_secs(30),
+            max_handler: Duration::from_secs(30),
             behind_pooler: false,
         };
         let mut conn = sandbox.pool.acquire().await.unwrap();

@@ -43,7 +43,7 @@ struct Rejections(Arc<AtomicU32>);
 fn retry() -> RetryPolicy {
     RetryPolicy::default()
         .first_delay(Duration::from_millis(20))
-        .longest_delay(Duration::from_millis(40))
+        .max_delay(Duration::from_millis(40))
 }
 
 on_each_database! {

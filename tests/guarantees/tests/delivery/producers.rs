@@ -59,7 +59,7 @@ async fn start(
             broker.queue("orders").behave_as(Capabilities::new()),
         )
         .serve(handler)
-        .longest_delay_in_memory(Duration::from_millis(1))
+        .max_delay_in_memory(Duration::from_millis(1))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
     Running::start(inbox.build().await.unwrap())
 }

@@ -206,7 +206,7 @@ async fn a_start_that_was_counted_without_an_answer_is_no_crash_on_mysql() {
     let pool = PoolOptions::new().connect_lazy_with(options);
     let fails = vec![Step::Fail("not yet")];
     let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
-    let retry = RetryPolicy::default().longest_delay(Duration::from_secs(1));
+    let retry = RetryPolicy::default().max_delay(Duration::from_secs(1));
     let stage = Stage::start(&pool, script, charge_thrice::handler(), |builder| {
         builder.retry(retry)
     })

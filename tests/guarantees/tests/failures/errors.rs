@@ -175,7 +175,7 @@ on_each_database! {
         let sandbox = Db::fresh(4).await;
         let retry = RetryPolicy::default()
             .first_delay(Duration::from_millis(10))
-            .longest_delay(Duration::from_millis(100));
+            .max_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
             builder.retry(retry).pause_after(25)
         })

@@ -49,12 +49,12 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(16)
-        .longest_delay_in_memory(Duration::from_millis(1))
+        .max_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
         .retry(
             RetryPolicy::default()
                 .first_delay(Duration::from_millis(50))
-                .longest_delay(Duration::from_millis(100)),
+                .max_delay(Duration::from_millis(100)),
         );
     watched(configure(builder)).await.1
 }
@@ -117,7 +117,7 @@ on_each_database! {
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
             builder.dead_letter_collisions().retry(
-                RetryPolicy::default().first_delay(Duration::from_secs(2)).longest_delay(Duration::from_secs(2)))
+                RetryPolicy::default().first_delay(Duration::from_secs(2)).max_delay(Duration::from_secs(2)))
         }).await;
         broker.publish("orders", order("m-1"));
         eventually("parked", || async { parked(&sandbox).await == 1 }).await;
@@ -340,7 +340,7 @@ on_each_database! {
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
                 .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)
-                .longest_delay_in_memory(Duration::from_millis(1)).poll_interval(Duration::from_millis(20))
+                .max_delay_in_memory(Duration::from_millis(1)).poll_interval(Duration::from_millis(20))
                 .build().await.unwrap();
             let running = Running::start(inbox);
             broker.publish("orders", order(id));
@@ -480,9 +480,9 @@ on_each_database! {
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
-            .longest_delay_in_memory(Duration::from_millis(1))
+            .max_delay_in_memory(Duration::from_millis(1))
             .concurrency(1)
-            .retry(RetryPolicy::default().first_delay(hour).longest_delay(hour));
+            .retry(RetryPolicy::default().first_delay(hour).max_delay(hour));
         let (monitor, running) = watched(builder).await;
         broker.publish("orders", order("m-1"));
         eventually("it could not be parked more often than it may fail", || async {
@@ -516,7 +516,7 @@ on_each_database! {
             .state(script.clone())
             .concurrency(1)
             .prefetch(*in_one_transaction().end())
-            .longest_delay_in_memory(Duration::from_millis(1))
+            .max_delay_in_memory(Duration::from_millis(1))
             .poll_interval(Duration::from_millis(20))
             .lease(Duration::from_secs(15))
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
@@ -610,10 +610,10 @@ on_each_database! {
                     .prefetch(16)
                     .claim_timeout(Duration::from_millis(300))
                     .lease(Duration::from_secs(1))
-                    .longest_delay_in_memory(Duration::from_millis(1))
+                    .max_delay_in_memory(Duration::from_millis(1))
                     .poll_interval(Duration::from_millis(20))
                     .pause_after(1_000_000)
-                    .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).longest_delay(Duration::from_millis(120)))
+                    .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).max_delay(Duration::from_millis(120)))
                     .build().await.unwrap();
                 inboxes.push(Running::start(inbox));
             }
@@ -679,7 +679,7 @@ on_each_database! {
             // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
             let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
                 builder.prefetch(4).poll_interval(Duration::from_secs(3))
-                    .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).longest_delay(Duration::from_secs(1)))
+                    .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).max_delay(Duration::from_secs(1)))
             }).await;
             for number in 0..MANY {
                 broker.publish("orders", order(&format!("m-{number}")));
@@ -923,7 +923,7 @@ where
         .serve(handler)
         .state(script.clone())
         .concurrency(1)
-        .longest_delay_in_memory(Duration::from_millis(1))
+        .max_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
         .build()

@@ -53,7 +53,7 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(8)
-        .longest_delay_in_memory(Duration::from_millis(1))
+        .max_delay_in_memory(Duration::from_millis(1))
         // The shortest that is allowed, and shorter than the pause between two polls otherwise is.
         .poll_interval(Duration::from_millis(10))
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(200)));
@@ -147,7 +147,7 @@ on_each_database! {
         let hour = Duration::from_secs(60 * 60);
         let source = broker.queue("orders").behave_as(Capabilities::new().settle_window(hour / 2));
         let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
-            builder.longest_delay_in_memory(hour * 2).retry(RetryPolicy::default().first_delay(hour).longest_delay(hour * 2))
+            builder.max_delay_in_memory(hour * 2).retry(RetryPolicy::default().first_delay(hour).max_delay(hour * 2))
         })
         .await;
         broker.publish("orders", order("m-1"));

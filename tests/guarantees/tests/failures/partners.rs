@@ -19,9 +19,7 @@ const HOUR: Duration = Duration::from_hours(1);
 const AWAY: Step = Step::Fail("the partner is away");
 
 fn every(delay: Duration) -> RetryPolicy {
-    RetryPolicy::default()
-        .first_delay(delay)
-        .longest_delay(delay)
+    RetryPolicy::default().first_delay(delay).max_delay(delay)
 }
 
 on_each_database! {
@@ -222,7 +220,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
         .state(Script::default().always("m-1", [AWAY]))
         .state(Arc::clone(&partner))
         .retry(every(HOUR))
-        .longest_delay_in_memory(HOUR);
+        .max_delay_in_memory(HOUR);
     let running = Running::start(builder.build().await.unwrap());
     broker.publish("orders", order("m-1"));
     eventually("one has failed and one runs", || async {

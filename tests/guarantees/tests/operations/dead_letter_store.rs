@@ -33,7 +33,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
     async fn new(sandbox: &'a Sandbox<Db>) -> Self {
         let requisites = Requisites {
             claim_timeout: Duration::from_secs(5),
-            longest_handler: Duration::from_secs(30),
+            max_handler: Duration::from_secs(30),
             behind_pooler: false,
         };
         let mut conn = sandbox.pool.acquire().await.unwrap();

@@ -100,7 +100,7 @@ on_each_database! {
         consumer = "billing",
         mode = "stored",
         order_by = "payload:/account",
-        retry(first = "10m", longest = "10m")
+        retry(first = "10m", max_delay = "10m")
     )]
     async fn third_time(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
         if id.as_str() == "m-1" && attempt.0 < 3 {

@@ -78,7 +78,7 @@ impl Source for Asked {
     }
 
     async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        assert_eq!(needs.longest_timeout, Duration::from_secs(30));
+        assert_eq!(needs.max_timeout, Duration::from_secs(30));
         assert_eq!(needs.most_attempts, 5);
         let answer = self.answer.lock().unwrap().clone();
         answer.ok_or_else(|| SourceError::new("nobody is there"))
@@ -214,11 +214,11 @@ on_each_database! {
             .ignore(["OrderPlaced"])
             .concurrency(8)
             .prefetch(0)
-            .retry(RetryPolicy::default().first_delay(Duration::from_secs(60)).longest_delay(Duration::from_secs(1)).transient_runs(0))
+            .retry(RetryPolicy::default().first_delay(Duration::from_secs(60)).max_delay(Duration::from_secs(1)).transient_runs(0))
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
-            .longest_delay_in_memory(Duration::ZERO)
+            .max_delay_in_memory(Duration::ZERO)
             .pause_after(0)
             .messages_per_transaction(0)
             .build()
@@ -238,9 +238,9 @@ on_each_database! {
         assert_reported(&refused, &["prefetch(0)"]);
         assert_reported(&refused, &["at most 3 connections", "need 9"]);
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
-        assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's longest of 1s"]);
+        assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's maximum of 1s"]);
         assert_reported(&refused, &["transient_runs(0)"]);
-        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "longest_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
+        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);

@@ -60,7 +60,7 @@ impl<Db: TestDatabase> Scene<Db> {
         let options = self.sandbox.pool.options().clone().max_connections(8);
         let retry = RetryPolicy::default()
             .first_delay(POLL / 5)
-            .longest_delay(2 * POLL);
+            .max_delay(2 * POLL);
         Inbox::builder(options.connect_lazy_with(address))
             .poll_interval(POLL)
             .retry(retry)

@@ -98,7 +98,7 @@ impl<Db: TestDatabase> Scene<Db> {
             .register(self.clerk.handler::<Db>(spec))
             .lease(HOUR)
             .poll_interval(POLL)
-            .retry(retry.longest_delay(2 * POLL))
+            .retry(retry.max_delay(2 * POLL))
     }
 
     pub(crate) fn publish(&self, ids: &[impl AsRef<str>]) {
