@@ -202,14 +202,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How long a delivery whose handler failed may wait in memory on a broker without delays (default 1 s); it
-    /// keeps its place in the prefetch meanwhile. A longer delay is waited for in the database: the message is parked in
-    /// `inbox_messages` and then acked.
-    pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
-        self.config.settings.max_delay_in_memory = delay;
-        self
-    }
-
     /// How long the messages that a process has taken from the database stay its own without a sign of life (default
     /// 30 s, at least 1 s). Leases are renewed three times in that time, so a handler may take much longer. After a crash
     /// the messages are tried again when it has passed.
@@ -283,7 +275,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets delays and limits of retries; a handler's own delays (`retry(first = .., max_delay = ..)`) come first.
+    /// Sets the retry delays and limits. A handler's own `retry(first = .., max_delay = ..)` takes precedence.
     pub const fn retry(mut self, policy: RetryPolicy) -> Self {
         self.config.settings.retry = policy;
         self

@@ -30,7 +30,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         config.fault = Some(fault);
         let settings = &mut config.settings;
         // Whatever waits does so in the database, where the kit can move its time.
-        settings.max_delay_in_memory = Duration::from_millis(1);
+        settings.retry.max_delay_in_memory = Duration::from_millis(1);
         // One that a crashed process had asked for may be granted after the kit has ended the others.
         settings.lease = Duration::from_secs(5);
         settings.pause_after = u32::MAX;

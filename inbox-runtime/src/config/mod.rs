@@ -4,9 +4,9 @@ mod assemble;
 mod build;
 mod builder;
 mod checks;
-mod values;
 #[cfg(feature = "testing")]
 mod for_test;
+mod values;
 
 pub use build::BuildError;
 pub use builder::InboxBuilder;

@@ -95,9 +95,7 @@ impl Retentions {
     }
 
     pub(crate) fn keep_everything(&mut self) {
-        self.0
-            .values_mut()
-            .for_each(|time| *time = MAX_RETENTION);
+        self.0.values_mut().for_each(|time| *time = MAX_RETENTION);
     }
 
     /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.

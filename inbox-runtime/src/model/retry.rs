@@ -15,6 +15,7 @@ use crate::wait::backoff;
 pub struct RetryPolicy {
     pub(crate) first: Duration,
     pub(crate) max_delay: Duration,
+    pub(crate) max_delay_in_memory: Duration,
     pub(crate) transient_runs: u32,
 }
 
@@ -23,6 +24,7 @@ impl Default for RetryPolicy {
         Self {
             first: Duration::from_secs(1),
             max_delay: Duration::from_secs(5 * 60),
+            max_delay_in_memory: Duration::from_secs(1),
             transient_runs: 5,
         }
     }
@@ -39,10 +41,20 @@ impl RetryPolicy {
         self
     }
 
-    /// The longest delay after a failure of a handler (default 5 min).
+    /// Sets the maximum delay after a handler failure. Defaults to 5 minutes.
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
         self.max_delay = delay;
+        self
+    }
+
+    /// Sets the maximum delay that a failed message spends in memory if its broker cannot delay redeliveries.
+    ///
+    /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, it is parked in
+    /// `inbox_messages` and acknowledged. Defaults to 1 second.
+    #[must_use]
+    pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
+        self.max_delay_in_memory = delay;
         self
     }
 

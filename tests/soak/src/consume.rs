@@ -130,11 +130,11 @@ impl Process {
         builder
             .retry(
                 RetryPolicy::default()
+                    .max_delay_in_memory(Duration::from_millis(300))
                     .first_delay(Duration::from_millis(30))
                     .max_delay(Duration::from_millis(500)),
             )
             // Longer delays are waited for in the database.
-            .max_delay_in_memory(Duration::from_millis(300))
             // Those that always fail may be the last ones left.
             .pause_after(u32::MAX)
             .on_step(move |step, id| process.reach(step, id))

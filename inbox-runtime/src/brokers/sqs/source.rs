@@ -13,7 +13,7 @@ use inbox_core::{
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
 use super::message::{MESSAGE_ID, Reading};
-use super::queue::{MAX_RETENTION, LONGEST_VISIBILITY, Queue};
+use super::queue::{LONGEST_VISIBILITY, MAX_RETENTION, Queue};
 use super::session::Session;
 use crate::brokers::common::{id_options, sole_reader};
 

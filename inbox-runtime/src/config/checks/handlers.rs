@@ -141,7 +141,9 @@ fn retry_problem(own: RetryDelays, builders: &RetryPolicy) -> Option<String> {
             ));
         }
     }
-    let RetryPolicy { first, max_delay, .. } = builders.of_handler(own);
+    let RetryPolicy {
+        first, max_delay, ..
+    } = builders.of_handler(own);
     if first <= max_delay {
         return None;
     }

@@ -10,18 +10,18 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
         Duration::from_mins,
         Duration::from_hours,
     );
-    let in_memory = settings.max_delay_in_memory;
+    let in_memory = settings.retry.max_delay_in_memory;
     let problems = [
         out_of_range("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
         out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
-        out_of_range(
-            "keep_stored",
-            settings.keep_stored,
-            ms(0),
-            MAX_RETENTION,
-        ),
+        out_of_range("keep_stored", settings.keep_stored, ms(0), MAX_RETENTION),
         out_of_range("keep_sent", settings.keep_sent, ms(0), MAX_RETENTION),
-        out_of_range("shutdown_timeout", settings.shutdown_timeout, ms(0), hours(24)),
+        out_of_range(
+            "shutdown_timeout",
+            settings.shutdown_timeout,
+            ms(0),
+            hours(24),
+        ),
         out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
         settings
             .report_interval

@@ -30,7 +30,7 @@ pub(super) async fn spend<Db: InboxDatabase>(
         let reason = DeadLetterReason::AttemptsExhausted;
         return dead_letter::give_up(worker, handler, member, reason, &failure.text).await;
     };
-    let is_long = delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.max_delay_in_memory);
+    let is_long = delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.retry.max_delay_in_memory);
     // A later try that the handler asked for is no error of which a sender should hear.
     let spares_sender =
         member.job.peer() == Peer::Sender && matches!(failure.kind, FailureKind::Handler(Some(_)));

@@ -18,7 +18,7 @@ pub(super) async fn wait<Db: InboxDatabase>(
     why: Retry,
 ) -> Outcome {
     let fits_memory =
-        delay <= worker.cx.settings.max_delay_in_memory && delay < member.job.time_left();
+        delay <= worker.cx.settings.retry.max_delay_in_memory && delay < member.job.time_left();
     if fits_memory || member.job.broker_can_delay(delay, why) {
         return Err(why);
     }

@@ -28,7 +28,7 @@ pub(crate) async fn settle<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, jobs:
     let cx = worker.cx;
     let (mut requeued, mut handed_back) = (Vec::new(), Vec::new());
     for job in jobs {
-        match next(&job, cx.settings.max_delay_in_memory) {
+        match next(&job, cx.settings.retry.max_delay_in_memory) {
             Next::Ack => worker.unacked.push(job.release()),
             Next::Requeue => requeued.push(job),
             Next::Nack(delay) => handed_back.push((job.release(), delay)),

@@ -220,9 +220,9 @@ pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> In
     without_handlers(pool, source)
         .register(Bill(probe.clone()))
         .messages_per_transaction(1)
-        .max_delay_in_memory(NEVER_PARKED)
         .retry(
             RetryPolicy::default()
+                .max_delay_in_memory(NEVER_PARKED)
                 .first_delay(Duration::from_millis(100))
                 .max_delay(Duration::from_millis(400)),
         )

@@ -13,7 +13,7 @@ use inbox_guarantees::kafka::quick;
 use inbox_guarantees::{OrderPlaced, bill, mysql_pool, on_each_database, sqlite_pool};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::postgres::PgPoolOptions;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -105,7 +105,7 @@ on_each_database! {
             .prefetch(if orders.under_load { PREFETCH_UNDER_LOAD } else { PREFETCH })
             .claim_timeout(Duration::from_secs(5))
             // What fails here is tried by another copy, and not parked.
-            .max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 }))
+            .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 })))
             .shutdown_timeout(Duration::from_secs(if orders.no_grace { 0 } else { 25 }))
             .on_step(hook);
         let inbox = if orders.notifications {

@@ -15,7 +15,7 @@ use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, bill, eventually, order};
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::testing::Patience;
-use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, RetryPolicy, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const NACK: Disposition = Disposition::Nack { delay: None };
@@ -279,7 +279,7 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
         .messages_per_transaction(16)
         .prefetch(120)
         // It waits here, not in the database.
-        .max_delay_in_memory(Duration::from_secs(60 * 60));
+        .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(60 * 60)));
     let running = Running::start(inbox.build().await.unwrap());
     eventually("all are acked but the one that waits", || async {
         record.acks().len() == 119

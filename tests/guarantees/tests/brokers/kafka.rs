@@ -20,7 +20,7 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -86,7 +86,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
             .state(scene.clone())
-            .max_delay_in_memory(NEVER_PARKED);
+            .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED));
         (inbox, record)
     }
 

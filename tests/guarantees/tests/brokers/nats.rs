@@ -441,7 +441,7 @@ on_each_database! {
         stream.publish(order("fails-thrice-1")).await;
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let retry = RetryPolicy::default().first_delay(Duration::from_millis(400));
-        let inbox = inbox.retry(retry).max_delay_in_memory(60 * SECOND);
+        let inbox = inbox.retry(retry.max_delay_in_memory(60 * SECOND));
         let running = Running::start(inbox.build().await.unwrap());
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;

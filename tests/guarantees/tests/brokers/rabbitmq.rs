@@ -111,7 +111,7 @@ on_each_database! {
             queue.publish(order(&format!("later-{n}"))).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).max_delay_in_memory(NEVER_PARKED).build().await.unwrap());
+        let running = Running::start(inbox.concurrency(1).prefetch(4).retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED)).build().await.unwrap());
         eventually("all have failed", || async {
             let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
             Db::number(&sandbox.pool, failed).await == 4
@@ -145,8 +145,7 @@ on_each_database! {
             let inbox = inbox
                 .concurrency(1)
                 .prefetch(4)
-                .max_delay_in_memory(NEVER_PARKED)
-                .retry(RetryPolicy::default().first_delay(first));
+                .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED).first_delay(first));
             let running = Running::start(inbox.build().await.unwrap());
             eventually("all is acked", || async { record.acks().len() == 21 }).await;
             running.stop().await;

@@ -59,8 +59,11 @@ async fn start(
             broker.queue("orders").behave_as(Capabilities::new()),
         )
         .serve(handler)
-        .max_delay_in_memory(Duration::from_millis(1))
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
+        .retry(
+            RetryPolicy::default()
+                .max_delay_in_memory(Duration::from_millis(1))
+                .first_delay(Duration::from_millis(20)),
+        );
     Running::start(inbox.build().await.unwrap())
 }
 

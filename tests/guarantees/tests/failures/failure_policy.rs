@@ -49,10 +49,9 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(16)
-        .max_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
         .retry(
-            RetryPolicy::default()
+            parks_at_once()
                 .first_delay(Duration::from_millis(50))
                 .max_delay(Duration::from_millis(100)),
         );
@@ -117,7 +116,7 @@ on_each_database! {
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
             builder.dead_letter_collisions().retry(
-                RetryPolicy::default().first_delay(Duration::from_secs(2)).max_delay(Duration::from_secs(2)))
+                parks_at_once().first_delay(Duration::from_secs(2)).max_delay(Duration::from_secs(2)))
         }).await;
         broker.publish("orders", order("m-1"));
         eventually("parked", || async { parked(&sandbox).await == 1 }).await;
@@ -340,7 +339,7 @@ on_each_database! {
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
                 .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)
-                .max_delay_in_memory(Duration::from_millis(1)).poll_interval(Duration::from_millis(20))
+                .retry(parks_at_once()).poll_interval(Duration::from_millis(20))
                 .build().await.unwrap();
             let running = Running::start(inbox);
             broker.publish("orders", order(id));
@@ -480,9 +479,8 @@ on_each_database! {
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
-            .max_delay_in_memory(Duration::from_millis(1))
             .concurrency(1)
-            .retry(RetryPolicy::default().first_delay(hour).max_delay(hour));
+            .retry(parks_at_once().first_delay(hour).max_delay(hour));
         let (monitor, running) = watched(builder).await;
         broker.publish("orders", order("m-1"));
         eventually("it could not be parked more often than it may fail", || async {
@@ -516,10 +514,9 @@ on_each_database! {
             .state(script.clone())
             .concurrency(1)
             .prefetch(*in_one_transaction().end())
-            .max_delay_in_memory(Duration::from_millis(1))
             .poll_interval(Duration::from_millis(20))
             .lease(Duration::from_secs(15))
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
+            .retry(parks_at_once().first_delay(Duration::from_millis(50)))
             .build()
             .await
             .unwrap();
@@ -610,10 +607,9 @@ on_each_database! {
                     .prefetch(16)
                     .claim_timeout(Duration::from_millis(300))
                     .lease(Duration::from_secs(1))
-                    .max_delay_in_memory(Duration::from_millis(1))
                     .poll_interval(Duration::from_millis(20))
                     .pause_after(1_000_000)
-                    .retry(RetryPolicy::default().first_delay(Duration::from_millis(30)).max_delay(Duration::from_millis(120)))
+                    .retry(parks_at_once().first_delay(Duration::from_millis(30)).max_delay(Duration::from_millis(120)))
                     .build().await.unwrap();
                 inboxes.push(Running::start(inbox));
             }
@@ -679,7 +675,7 @@ on_each_database! {
             // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
             let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
                 builder.prefetch(4).poll_interval(Duration::from_secs(3))
-                    .retry(RetryPolicy::default().first_delay(Duration::from_secs(1)).max_delay(Duration::from_secs(1)))
+                    .retry(parks_at_once().first_delay(Duration::from_secs(1)).max_delay(Duration::from_secs(1)))
             }).await;
             for number in 0..MANY {
                 broker.publish("orders", order(&format!("m-{number}")));
@@ -923,9 +919,8 @@ where
         .serve(handler)
         .state(script.clone())
         .concurrency(1)
-        .max_delay_in_memory(Duration::from_millis(1))
         .poll_interval(Duration::from_millis(20))
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
+        .retry(parks_at_once().first_delay(Duration::from_millis(50)))
         .build()
         .await
         .unwrap();
@@ -1173,4 +1168,8 @@ where
         ledger, 0,
         "processed although an entry is open under the id: {dead:?}"
     );
+}
+
+fn parks_at_once() -> RetryPolicy {
+    RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))
 }

@@ -19,6 +19,10 @@ use inbox_runtime::{
     HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
 
+fn parks_at_once() -> RetryPolicy {
+    RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))
+}
+
 /// A broker without delays: what fails is parked at once.
 async fn start<H>(
     sandbox: &Sandbox<H::Db>,
@@ -53,10 +57,9 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(8)
-        .max_delay_in_memory(Duration::from_millis(1))
         // The shortest that is allowed, and shorter than the pause between two polls otherwise is.
         .poll_interval(Duration::from_millis(10))
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(200)));
+        .retry(parks_at_once().first_delay(Duration::from_millis(200)));
     Running::start(configure(builder).build().await.expect("the inbox"))
 }
 
@@ -147,7 +150,7 @@ on_each_database! {
         let hour = Duration::from_secs(60 * 60);
         let source = broker.queue("orders").behave_as(Capabilities::new().settle_window(hour / 2));
         let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
-            builder.max_delay_in_memory(hour * 2).retry(RetryPolicy::default().first_delay(hour).max_delay(hour * 2))
+            builder.retry(RetryPolicy::default().max_delay_in_memory(hour * 2).first_delay(hour).max_delay(hour * 2))
         })
         .await;
         broker.publish("orders", order("m-1"));
@@ -175,7 +178,7 @@ on_each_database! {
             script = script.always(&format!("bad-{number}"), [Step::Fail("never")]);
         }
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_secs(1)))
+            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
         })
         .await;
         for number in 0..12 {
@@ -210,7 +213,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_secs(2)))
+            builder.retry(parks_at_once().first_delay(Duration::from_secs(2)))
         })
         .await;
         broker.publish("orders", order("m-1"));
@@ -256,7 +259,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_secs(1)))
+            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
         })
         .await;
         broker.publish("orders", order("m-1"));
@@ -281,7 +284,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_secs(1)))
+            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
         })
         .await;
         broker.publish("orders", order("m-1"));
@@ -358,7 +361,7 @@ on_each_database! {
             .always("m-1", [Step::Fail("not today")])
             .once("m-2", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_secs(1)))
+            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
         })
         .await;
         broker.publish("orders", order("m-1"));

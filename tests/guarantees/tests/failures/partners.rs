@@ -219,8 +219,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
         .register(postgres::charge::handler())
         .state(Script::default().always("m-1", [AWAY]))
         .state(Arc::clone(&partner))
-        .retry(every(HOUR))
-        .max_delay_in_memory(HOUR);
+        .retry(every(HOUR).max_delay_in_memory(HOUR));
     let running = Running::start(builder.build().await.unwrap());
     broker.publish("orders", order("m-1"));
     eventually("one has failed and one runs", || async {

@@ -3,9 +3,9 @@
 use inbox_guarantees::{
     TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
 };
-use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::{HandlerError, RetryPolicy};
 use sqlx::Sqlite;
 
 use crate::scene::{
@@ -54,7 +54,7 @@ on_each_database! {
         scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
         // The old one parks what fails.
         let without_delays = scene.broker.queue("old").behave_as(Capabilities::new());
-        let old = scene.worker(INLINE).source("orders", without_delays).max_delay_in_memory(SECOND / 1000);
+        let old = scene.worker(INLINE).source("orders", without_delays).retry(RetryPolicy::default().first_delay(SECOND / 100).max_delay(SECOND / 10).max_delay_in_memory(SECOND / 1000));
         let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
         for some in ids.chunks(4) {
             for id in some {

@@ -174,7 +174,11 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
         .behave_as(Capabilities::new().counts_nacks(false));
     let inbox = builder(pool.clone())
         .source("orders", source)
-        .max_delay_in_memory(Duration::from_millis(1))
+        .retry(
+            RetryPolicy::default()
+                .first_delay(Duration::from_millis(20))
+                .max_delay_in_memory(Duration::from_millis(1)),
+        )
         .poll_interval(Duration::from_millis(50))
         .serve(charge::handler())
         .serve(second_time_lucky::handler())
