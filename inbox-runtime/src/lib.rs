@@ -126,8 +126,8 @@ pub use console::Dashboard;
 #[doc(hidden)]
 pub use console::command;
 pub use inbox::{Inbox, ShutdownReport};
-pub use maintenance::{PurgePolicy, migrate, migrate_tables};
-pub use model::RetryPolicy;
+pub use maintenance::{migrate, migrate_tables};
+pub use model::{PurgePolicy, Retention, RetryPolicy};
 pub use observe::{LOG_FILTER, Monitor};
 pub use signal::shutdown_signal;
 

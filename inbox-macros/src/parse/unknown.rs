@@ -41,7 +41,7 @@ const OF_THE_BUILDER: [(&str, &str); 10] = [
     ("table", "tables(tables)"),
     ("tables", "tables(tables)"),
     ("lease", "lease(duration)"),
-    ("keep_stored", "keep_stored(duration)"),
+    ("retention", "retention(duration)"),
     ("cron", CRON),
     ("schedule", CRON),
 ];

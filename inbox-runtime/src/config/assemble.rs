@@ -115,14 +115,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
         stop,
         cut_off: CancellationToken::new(),
     });
-    let mut retentions = Retentions::of(&cx.settings, !receivers.is_empty(), relay.is_some());
-    if config.purge.is_none() && !config.is_retention_given {
-        retentions.keep_everything();
-    }
+    let retentions = Retentions::of(&cx.settings, !receivers.is_empty(), relay.is_some());
     let interval = cx.settings.report_interval;
     let reporter =
         interval.map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone()));
-    let purge = config
+    let purge = cx
+        .settings
+        .retention
         .purge
         .filter(|_| !retentions.0.is_empty())
         .map(|policy| Purge {

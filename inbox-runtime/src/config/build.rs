@@ -24,7 +24,7 @@ const LEARN_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox<Db>, BuildError> {
     let mut problems = checks::problems(&config);
-    let clock = Clock::new(config.settings.retention);
+    let clock = Clock::new(config.settings.retention.processed);
     let inspection = inspect_database(&config, &clock).await;
     match &inspection {
         Ok(inspection) => {
@@ -119,7 +119,7 @@ fn demands_on<Db: InboxDatabase>(
             most_attempts.unwrap_or(FEW_ATTEMPTS),
         ),
         handlers,
-        retention: config.settings.retention,
+        retention: config.settings.retention.processed,
         redelivery_window: stated.map(|(_, window)| *window).max(),
         storable: inspection.map(|inspection| Storable {
             database: Db::NAME,

@@ -11,8 +11,7 @@ use sqlx::Pool;
 use super::build::{BuildError, build};
 use super::values::{Candidate, Config};
 use crate::inbox::Inbox;
-use crate::maintenance::PurgePolicy;
-use crate::model::{RelayPolicy, RetryPolicy};
+use crate::model::{RelayPolicy, Retention, RetryPolicy};
 use crate::observe::{Propagator, Traces};
 
 impl<Db: InboxDatabase> Inbox<Db> {
@@ -281,35 +280,22 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How long a processed message is remembered (default 15 days; from 1 minute to 100 years). After that it is
-    /// removed by the [purge](Self::purge), and the message would be a new one if it came again: processed twice.
+    /// Sets how long finished rows are kept, and how they are purged.
     ///
-    /// So it must be longer than a message can come again: refused is what is not at least an hour longer than the
-    /// window of each source, which its adapter knows ([`Capabilities::redelivery_window`]) or
-    /// [`redelivery_window`](Self::redelivery_window) states. Counted failures that nothing needs any more go after
-    /// the same time. Never removed are dead letters, messages that wait in the database, and claims of either.
+    /// A [`Duration`] sets only how long processed messages are remembered, which defaults to 15 days. **A message that
+    /// is delivered again after that time is processed again.** [`Retention`] has the other settings.
     ///
-    /// [`Capabilities::redelivery_window`]: crate::adapter::Capabilities::redelivery_window
-    pub const fn retention(mut self, retention: Duration) -> Self {
-        self.config.settings.retention = retention;
-        self.config.is_retention_given = true;
-        self
-    }
-
-    /// How long a stored message is kept after it is done, so that it can be [replayed](crate::stored) (default 7 days;
-    /// from zero to 100 years). Then the [purge](Self::purge) removes it with its payload. Its claim stays for the
-    /// [retention](Self::retention), so a short time lets no duplicate through. What is not done is never removed.
+    /// # Examples
     ///
-    /// Every inbox purges for all consumers of its tables, so the shortest time among them holds.
-    pub const fn keep_stored(mut self, time: Duration) -> Self {
-        self.config.settings.keep_stored = time;
-        self
-    }
-
-    /// How long a message stays in the outbox after it was sent, for people to look at (default 1 day; from zero to 100
-    /// years). Then the [purge](Self::purge) of a process with a relay removes it. What is not sent is never removed.
-    pub const fn keep_sent(mut self, time: Duration) -> Self {
-        self.config.settings.keep_sent = time;
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::{InboxBuilder, InboxDatabase};
+    /// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) {
+    /// let builder = builder.retention(Duration::from_hours(30 * 24));
+    /// # }
+    /// ```
+    pub fn retention(mut self, retention: impl Into<Retention>) -> Self {
+        self.config.settings.retention = retention.into();
         self
     }
 
@@ -325,26 +311,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how what is older than the [retention](Self::retention) is removed. Every process with a source has the
-    /// task for it, and one at a time does the work, by its own retention: give all on the same tables the same one.
-    /// It takes a connection of the pool for each batch, if there is one to spare.
-    pub const fn purge(mut self, policy: PurgePolicy) -> Self {
-        self.config.purge = Some(policy);
-        self
-    }
-
-    /// Removes nothing: this process sends no delete, and the tables grow unless another one does, or a program of
-    /// yours. The [retention](Self::retention) still says how long claims are kept, and must be long enough.
-    /// `inbox purge` goes by it only if it was given; else that keeps everything too.
-    pub const fn without_purge(mut self) -> Self {
-        self.config.purge = None;
-        self
-    }
-
-    /// States how long a source can deliver a message again, in all: also after an ack, by whatever people and
-    /// programs do to it (a replay from a dead letter queue, offsets that are set back). The longest time counts that is
-    /// stated here or known to the adapter. RabbitMQ knows none: what was acked is gone there, but a queue of dead
-    /// letters can be moved back after weeks.
+    /// Declares for how long a source can deliver a message again, even after an ack.
+    ///
+    /// Include manual redeliveries, such as replaying a dead-letter queue or resetting offsets. If the adapter also
+    /// reports a window, the longer one applies. RabbitMQ reports none. [`build`](Self::build) fails unless the
+    /// [retention](Self::retention) is at least an hour longer than the window.
     pub fn redelivery_window(mut self, source: impl Into<String>, window: Duration) -> Self {
         self.config.redelivery_windows.push((source.into(), window));
         self

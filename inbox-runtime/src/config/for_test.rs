@@ -26,7 +26,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         }
         config.tables = config.tables.clone().prefix(prefix);
         config.migrate = true;
-        config.purge = None;
+        config.settings.retention.purge = None;
         config.fault = Some(fault);
         let settings = &mut config.settings;
         // Whatever waits does so in the database, where the kit can move its time.

@@ -10,7 +10,6 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
-use crate::maintenance::PurgePolicy;
 use crate::model::{Settings, SharingLimits};
 use crate::observe::{StepHook, Traces};
 
@@ -40,8 +39,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) share_at_once: bool,
-    pub(super) purge: Option<PurgePolicy>,
-    pub(super) is_retention_given: bool,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
     pub(super) traces: Traces,
     pub(super) hook: StepHook,
@@ -76,8 +73,6 @@ impl<Db: InboxDatabase> Config<Db> {
             prefetch: None,
             messages_per_transaction: None,
             share_at_once: false,
-            purge: Some(PurgePolicy::default()),
-            is_retention_given: false,
             redelivery_windows: Vec::new(),
             traces: Traces::default(),
             hook: StepHook::default(),

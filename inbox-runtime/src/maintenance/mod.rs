@@ -12,6 +12,5 @@ pub(crate) use inspect::inspect;
 pub(crate) use migrate::migrate_boxed;
 pub use migrate::{migrate, migrate_tables};
 pub(crate) use purge::Purge;
-pub use purge::PurgePolicy;
 pub(crate) use reporter::Reporter;
 pub(crate) use reports::Retentions;

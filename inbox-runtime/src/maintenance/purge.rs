@@ -8,7 +8,7 @@ use sqlx::pool::PoolConnection;
 
 use super::reports::Retentions;
 use crate::connection::{ClosedUnlessDone, limited};
-use crate::model::{Context, out_of_range};
+use crate::model::{Context, PurgePolicy};
 use crate::wait::backoff;
 
 /// How long a batch may take before its connection is closed; its statements end earlier.
@@ -19,79 +19,6 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// How often a run steps back where the pool has no connection to spare.
 const STEPS_BACK: u32 = 5;
-
-/// How claims, done stored messages and sent ones are removed that are older than their retention.
-///
-/// One batch is one short transaction. Between two of them is a pause, which matters more than the size: without it the
-/// claims of new messages are the slower for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PurgePolicy {
-    rows: u32,
-    pub(crate) pause: Duration,
-    interval: Duration,
-}
-
-impl Default for PurgePolicy {
-    fn default() -> Self {
-        Self {
-            rows: 5000,
-            pause: Duration::from_millis(100),
-            interval: Duration::from_secs(60),
-        }
-    }
-}
-
-impl PurgePolicy {
-    /// How many rows one transaction removes at most (default 5,000; from 1 to 100,000).
-    #[must_use]
-    pub const fn rows(mut self, rows: u32) -> Self {
-        self.rows = rows;
-        self
-    }
-
-    /// The pause between two transactions (default 100 ms; from 1 ms to 10 minutes).
-    #[must_use]
-    pub const fn pause(mut self, pause: Duration) -> Self {
-        self.pause = pause;
-        self
-    }
-
-    /// The time between two runs, give or take a tenth (default 1 minute; from 1 s to 1 day). The first run comes
-    /// a tenth to a fifth of it after the start. A run ends when nothing expired is left, or another process is at it.
-    #[must_use]
-    pub const fn interval(mut self, interval: Duration) -> Self {
-        self.interval = interval;
-        self
-    }
-
-    /// What cannot be meant.
-    pub(crate) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        if !(1..=100_000).contains(&self.rows) {
-            problems.push(format!(
-                "purge: rows({}) must be between 1 and 100000: one transaction removes so many",
-                self.rows
-            ));
-        }
-        let (ms, minutes) = (Duration::from_millis, Duration::from_mins);
-        problems.extend(out_of_range("purge: pause", self.pause, ms(1), minutes(10)));
-        problems.extend(out_of_range(
-            "purge: interval",
-            self.interval,
-            ms(1000),
-            minutes(24 * 60),
-        ));
-        problems
-    }
-
-    fn first_wait(&self) -> Duration {
-        self.interval.mul_f64(0.1 + 0.1 * fastrand::f64())
-    }
-
-    fn next_wait(&self) -> Duration {
-        self.interval.mul_f64(0.9 + 0.2 * fastrand::f64())
-    }
-}
 
 /// The way through one kind of rows, batch by batch.
 pub(crate) struct Sweep {
@@ -269,40 +196,5 @@ impl<Db: InboxDatabase> Purge<Db> {
             .await
             .ok_or(Ended::Stopping)?;
         connected.or(Err(Ended::Busy))?.map_err(Ended::Failed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_that_cannot_be_meant_are_named() {
-        let policy = PurgePolicy::default();
-        assert!(policy.problems().is_empty());
-        for (policy, word) in [
-            (policy.rows(0), "rows(0)"),
-            (policy.rows(100_001), "rows(100001)"),
-            (policy.pause(Duration::ZERO), "pause(0ns)"),
-            (policy.pause(Duration::MAX), "pause("),
-            (policy.interval(Duration::ZERO), "interval(0ns)"),
-            (policy.interval(Duration::MAX), "interval("),
-        ] {
-            let problems = policy.problems();
-            assert!(
-                problems.len() == 1 && problems[0].contains(word),
-                "{problems:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn runs_of_many_processes_do_not_come_together() {
-        let policy = PurgePolicy::default();
-        for _ in 0..200 {
-            let (first, next) = (policy.first_wait(), policy.next_wait());
-            assert!((6..=12).contains(&first.as_secs()), "{first:?}");
-            assert!((54..=66).contains(&next.as_secs()), "{next:?}");
-        }
     }
 }

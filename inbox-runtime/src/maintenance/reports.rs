@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Expiring, Filed, Report, TableSize, Unfinished};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{MAX_RETENTION, Settings};
+use crate::model::Settings;
 use crate::observe::Counts;
 
 /// One process in one minute.
@@ -83,19 +83,23 @@ impl Retentions {
     /// Without a source nothing has checked a process's retention against a broker.
     pub(crate) fn of(settings: &Settings, has_sources: bool, has_relay: bool) -> Self {
         let all = [
-            (has_sources, Expiring::Claims, settings.retention),
-            (has_sources, Expiring::Attempts, settings.retention),
-            (has_sources, Expiring::Steps, settings.retention),
-            (has_sources, Expiring::PassedOver, settings.retention),
-            (has_sources, Expiring::Stored, settings.keep_stored),
-            (has_relay, Expiring::Sent, settings.keep_sent),
+            (has_sources, Expiring::Claims, settings.retention.processed),
+            (
+                has_sources,
+                Expiring::Attempts,
+                settings.retention.processed,
+            ),
+            (has_sources, Expiring::Steps, settings.retention.processed),
+            (
+                has_sources,
+                Expiring::PassedOver,
+                settings.retention.processed,
+            ),
+            (has_sources, Expiring::Stored, settings.retention.stored),
+            (has_relay, Expiring::Sent, settings.retention.sent),
         ];
         let known = all.into_iter().filter(|(is_known, ..)| *is_known);
         Self(known.map(|(_, rows, time)| (rows, time)).collect())
-    }
-
-    pub(crate) fn keep_everything(&mut self) {
-        self.0.values_mut().for_each(|time| *time = MAX_RETENTION);
     }
 
     /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use super::relay::RelayPolicy;
+use super::retention::Retention;
 use super::retry::RetryPolicy;
-
-pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
-pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
@@ -17,9 +15,7 @@ pub(crate) struct Settings {
     pub(crate) listen_notify: bool,
     pub(crate) poll_interval: Duration,
     pub(crate) report_interval: Option<Duration>,
-    pub(crate) retention: Duration,
-    pub(crate) keep_stored: Duration,
-    pub(crate) keep_sent: Duration,
+    pub(crate) retention: Retention,
     pub(crate) keep_passed_over: u32,
     pub(crate) retry: RetryPolicy,
     pub(crate) relay: RelayPolicy,
@@ -39,10 +35,7 @@ impl Default for Settings {
             listen_notify: false,
             poll_interval: Duration::from_secs(1),
             report_interval: Some(Duration::from_secs(5)),
-            // With its defaults Kafka keeps a record for up to 14 days.
-            retention: Duration::from_secs(15 * 24 * 60 * 60),
-            keep_stored: Duration::from_hours(7 * 24),
-            keep_sent: Duration::from_hours(24),
+            retention: Retention::default(),
             keep_passed_over: 100_000,
             retry: RetryPolicy::default(),
             relay: RelayPolicy::default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_guarantees::{
     DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database,
 };
-use inbox_runtime::Inbox;
+use inbox_runtime::{Inbox, Retention};
 use serde_json::{Value, json};
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -150,7 +150,7 @@ on_each_database! {
         // Who neither purges nor names a retention wants nothing purged, also not by the default.
         let [charge, _] = Db::handlers();
         let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
-        let keeper = keeper.state(scene.world).without_purge().report_interval(Duration::from_millis(200));
+        let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
         let running = Running::start(keeper.build().await.unwrap());
         eventually("its retention is stored", || async { command(url, "purge --yes").output().await.unwrap().status.success() }).await;
         // Its predecessor's messages do not count.

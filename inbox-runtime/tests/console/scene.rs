@@ -9,7 +9,7 @@ use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, eventually, 
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, State, Tx};
 
 /// Would clear a terminal, turn the text round, and run in a browser.
 pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(1)>";
@@ -114,8 +114,7 @@ impl<Db: Served> Scene<Db> {
             .register(invoice)
             .relay(world.clone())
             .state(world.clone())
-            .without_purge()
-            .retention(Duration::from_hours(15 * 24))
+            .retention(Retention::default().purge(None))
             .poll_interval(Duration::from_millis(100))
             .report_interval(Duration::from_millis(200));
         let running = Running::start(inbox.build().await.unwrap());

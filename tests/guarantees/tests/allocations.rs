@@ -17,7 +17,7 @@ use inbox_core::{
     Session, Settle, SettleError, SettleToken, Source, SourceError, Tables, TransactionOptions,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tokio::sync::{Notify, oneshot};
@@ -143,7 +143,7 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         .messages_per_transaction(1)
         // What a poll allocates would grow with the time that the machine takes.
         .poll_interval(Duration::from_secs(3600))
-        .without_purge();
+        .retention(Retention::forever());
     let inbox = inbox.build().await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let counting = Region::new(ALLOCATOR);

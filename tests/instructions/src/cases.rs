@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Batch, Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{
+    Batch, Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler,
+};
 use serde::Deserialize;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
@@ -104,7 +106,7 @@ impl Case {
             .ignore(["OrderSeen"])
             .prefetch(64)
             .poll_interval(std::time::Duration::from_secs(3600)) // Or a slow machine would count more polls.
-            .without_purge()
+            .retention(Retention::forever())
             .build()
             .await
             .expect("no inbox");

@@ -19,7 +19,7 @@ use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
 use inbox_runtime::{
     Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
-    RetryPolicy, State, Tx, inbox_handler,
+    Retention, RetryPolicy, State, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::{MySql, Postgres, Row as _};
@@ -269,7 +269,7 @@ on_each_database! {
                 .messages_per_transaction(8)
                 .share_at_once()
                 .prefetch(24)
-                .purge(PurgePolicy::default().interval(Duration::from_secs(1)))
+                .retention(Retention::default().purge(PurgePolicy::default().interval(Duration::from_secs(1))))
                 .build()
                 .await
         };

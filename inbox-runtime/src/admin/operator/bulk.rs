@@ -10,8 +10,9 @@ use super::handle::Operator;
 use crate::admin::access::{commit, limited};
 use crate::admin::error::{OperatorError, Subject};
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
-use crate::maintenance::purge::{BATCH_LIMIT, PurgePolicy, Sweep, Swept};
+use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::maintenance::reports::Retentions;
+use crate::model::PurgePolicy;
 use crate::model::in_words;
 use crate::observe::Clock;
 

@@ -29,7 +29,7 @@
 //!
 //! # Replay
 //!
-//! A message that is done stays for the time of [`keep_stored`](crate::InboxBuilder::keep_stored). Until then a repaired
+//! A message that is done stays for the time of [`Retention::stored`](crate::Retention::stored). Until then a repaired
 //! handler can run over it again. Count, rehearse, replay:
 //!
 //! ```no_run

@@ -14,8 +14,18 @@ pub(super) fn times(settings: &Settings) -> Vec<String> {
     let problems = [
         out_of_range("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
         out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
-        out_of_range("keep_stored", settings.keep_stored, ms(0), MAX_RETENTION),
-        out_of_range("keep_sent", settings.keep_sent, ms(0), MAX_RETENTION),
+        out_of_range(
+            "Retention::stored",
+            settings.retention.stored,
+            ms(0),
+            MAX_RETENTION,
+        ),
+        out_of_range(
+            "Retention::sent",
+            settings.retention.sent,
+            ms(0),
+            MAX_RETENTION,
+        ),
         out_of_range(
             "shutdown_timeout",
             settings.shutdown_timeout,
@@ -91,13 +101,13 @@ pub(super) fn retention(retention: Duration) -> Vec<String> {
     if retention < MIN_RETENTION {
         return vec![format!(
             "retention({given}) is shorter than {}: messages would be forgotten while they are delivered again; the \
-             default is 15 days, and `.without_purge()` keeps everything",
+             default is 15 days, and `Retention::forever()` keeps everything",
             in_words(MIN_RETENTION)
         )];
     }
     if retention > MAX_RETENTION {
         return vec![format!(
-            "retention({given}) is longer than {}; to keep everything use `.without_purge()`",
+            "retention({given}) is longer than {}; to keep everything use `Retention::forever()`",
             in_words(MAX_RETENTION)
         )];
     }
@@ -121,7 +131,7 @@ mod tests {
         ] {
             let found = retention(value);
             assert_eq!(found.len(), 1, "{found:?}");
-            for word in [word, "without_purge"] {
+            for word in [word, "forever"] {
                 assert!(found[0].contains(word), "{word}: {found:?}");
             }
         }

@@ -9,8 +9,7 @@ use inbox_core::{HandlerSpec, InboxDatabase};
 
 use self::sources::SourceFacts;
 use super::values::Config;
-use crate::maintenance::PurgePolicy;
-use crate::model::{list, place};
+use crate::model::{PurgePolicy, list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let settings = &config.settings;
@@ -35,8 +34,9 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         state(config),
         answers::problems(config),
         unknown_sources(config, &names),
-        limits::retention(settings.retention),
-        config
+        limits::retention(settings.retention.processed),
+        settings
+            .retention
             .purge
             .iter()
             .flat_map(PurgePolicy::problems)

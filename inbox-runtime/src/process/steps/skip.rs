@@ -84,7 +84,7 @@ fn compare<Db: InboxDatabase>(
             continue;
         };
         let meters = &group.handler.counters.meters;
-        meters.note_duplicate(age, cx.settings.retention);
+        meters.note_duplicate(age, cx.settings.retention.processed);
         if !PayloadHash::of(&member.job.envelope.payload).contradicts(payload_hash.as_deref()) {
             continue;
         }

@@ -6,7 +6,9 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Nats, Publisher, QueueKind, RabbitMq, Redis, Sqs};
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Publish as _, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, HandlerError, Inbox, MessageId, Publish as _, Retention, Tx, inbox_handler,
+};
 use serde_json::json;
 use sqlx::Sqlite;
 
@@ -55,7 +57,7 @@ async fn relays(
     let inbox = Inbox::builder(receiver.pool.clone())
         .source("charges", source)
         .register(note::handler());
-    let inbox = Running::start(inbox.without_purge().build().await.unwrap());
+    let inbox = Running::start(inbox.retention(Retention::forever()).build().await.unwrap());
     let relay = Running::start(
         Inbox::builder(sender.pool.clone())
             .relay(publisher)

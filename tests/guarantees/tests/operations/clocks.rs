@@ -9,7 +9,9 @@ use inbox_guarantees::{
     on_each_database, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, PurgePolicy, Tx, inbox_handler};
+use inbox_runtime::{
+    Attempt, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tx, inbox_handler,
+};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 const RETENTION: i64 = 15 * 24 * 60 * 60;
@@ -39,7 +41,7 @@ on_each_database! {
                 .register(charge::handler())
                 .poll_interval(Duration::from_millis(50))
                 .lease(Duration::from_secs(1))
-                .purge(PurgePolicy::default().rows(2).interval(Duration::from_secs(1)))
+                .retention(Retention::default().purge(PurgePolicy::default().rows(2).interval(Duration::from_secs(1))))
                 .build()
                 .await
                 .unwrap()

@@ -10,7 +10,9 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Tx, inbox_handler};
+use inbox_runtime::{
+    BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tx, inbox_handler,
+};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -277,9 +279,8 @@ on_each_database! {
             let mut builder = Inbox::builder(sandbox.pool.clone())
                 .source("orders", source)
                 .serve(charge::handler())
-                .retention(Duration::from_secs(5 * 60))
                 // Whoever removes them, they would be gone too early.
-                .without_purge();
+                .retention(Retention::from(Duration::from_secs(5 * 60)).purge(None));
             if let Some(window) = declared {
                 builder = builder.redelivery_window("orders", window);
             }
@@ -301,12 +302,11 @@ on_each_database! {
         for retention in [Duration::ZERO, Duration::from_secs(59), 1_000_000 * DAY, Duration::MAX] {
             let refused = builder().retention(retention).build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_reported(&refused, &["retention(", "without_purge"]);
+            assert_reported(&refused, &["retention(", "forever"]);
         }
         let refused = builder()
-            .retention(1_000_000 * DAY)
             .redelivery_window("oders", HOUR)
-            .purge(PurgePolicy::default().rows(0).pause(Duration::MAX).interval(Duration::ZERO))
+            .retention(Retention::from(1_000_000 * DAY).purge(PurgePolicy::default().rows(0).pause(Duration::MAX).interval(Duration::ZERO)))
             .build()
             .await
             .unwrap_err();
@@ -317,7 +317,7 @@ on_each_database! {
         // The longest and the shortest that can be meant are numbers like any other to the database.
         for retention in [Duration::from_secs(60), 36_525 * DAY] {
             claims(&sandbox.pool, &unique("old"), 1, "3000000").await;
-            let running = Running::start(builder().retention(retention).purge(EAGER()).build().await.unwrap());
+            let running = Running::start(builder().retention(Retention::from(retention).purge(EAGER())).build().await.unwrap());
             let left = if retention > DAY { 1 } else { 0 };
             eventually("a purge", || async { sandbox.claims_total().await == left }).await;
             broker.publish("orders", order("m-1"));
@@ -335,8 +335,7 @@ on_each_database! {
         let inbox = || {
             Inbox::builder(sandbox.pool.clone())
                 .serve(charge::handler())
-                .retention(DAY)
-                .purge(EAGER())
+                .retention(Retention::from(DAY).purge(EAGER()))
         };
         let running = Running::start(inbox().source("orders", source).build().await.unwrap());
         for id in ["m-1", "m-2"] {
@@ -396,7 +395,7 @@ on_each_database! {
         let inbox = Inbox::builder(pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
-            .purge(EAGER().rows(10))
+            .retention(Retention::default().purge(EAGER().rows(10)))
             .build()
             .await
             .unwrap();
@@ -434,7 +433,7 @@ on_each_database! {
         let inbox = Inbox::builder(pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
-            .purge(EAGER().rows(10))
+            .retention(Retention::default().purge(EAGER().rows(10)))
             .build()
             .await
             .unwrap();
@@ -456,9 +455,9 @@ on_each_database! {
             Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue(queue))
                 .serve(charge::handler())
-                .purge(EAGER())
+                .retention(Retention::default().purge(EAGER()))
         };
-        let running = Running::start(builder(&sandbox, "orders").without_purge().build().await.unwrap());
+        let running = Running::start(builder(&sandbox, "orders").retention(Retention::forever()).build().await.unwrap());
         let purging = Running::start(builder(&clock, "clock").build().await.unwrap());
         broker.publish("orders", order("m-1"));
         for _ in 0..3 {
@@ -481,7 +480,7 @@ on_each_database! {
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             // Longer than a stop may take.
-            .purge(PurgePolicy::default().rows(1).pause(Duration::from_secs(600)).interval(Duration::from_secs(1)))
+            .retention(Retention::default().purge(PurgePolicy::default().rows(1).pause(Duration::from_secs(600)).interval(Duration::from_secs(1))))
             .build()
             .await
             .unwrap();
@@ -503,7 +502,7 @@ on_each_database! {
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
-                .purge(EAGER().rows(100))
+                .retention(Retention::default().purge(EAGER().rows(100)))
                 .build()
                 .await
                 .unwrap();
@@ -535,7 +534,7 @@ on_each_database! {
                 // A message whose claim waits longer is handed back.
                 .claim_timeout(Db::CLAIM_TIMEOUT)
                 // One run, soon after the start.
-                .purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10)))
+                .retention(Retention::default().purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10))))
                 .build()
                 .await
                 .unwrap();
@@ -573,7 +572,7 @@ on_each_database! {
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
-                .purge(EAGER())
+                .retention(Retention::default().purge(EAGER()))
                 .build()
                 .await
                 .unwrap();
@@ -625,7 +624,7 @@ on_each_database! {
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .concurrency(1)
-                .purge(EAGER().rows(10))
+                .retention(Retention::default().purge(EAGER().rows(10)))
                 .build()
                 .await
                 .unwrap();
@@ -650,7 +649,7 @@ on_each_database! {
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
                 .shutdown_timeout(Duration::ZERO)
-                .purge(EAGER())
+                .retention(Retention::default().purge(EAGER()))
                 .build()
                 .await
                 .unwrap();
@@ -689,7 +688,9 @@ async fn one_session_at_a_time_purges() {
         let inbox = Inbox::builder(sandbox.another_pool(6).await)
             .source("orders", broker.queue("orders"))
             .serve(postgres::charge::handler())
-            .purge(EAGER().rows(100).pause(Duration::from_millis(1)))
+            .retention(
+                Retention::default().purge(EAGER().rows(100).pause(Duration::from_millis(1))),
+            )
             .build()
             .await
             .unwrap();
@@ -730,7 +731,7 @@ async fn one_session_at_a_time_purges_on_mysql() {
         let inbox = Inbox::builder(sandbox.another_pool(6).await)
             .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
-            .purge(EAGER().rows(50))
+            .retention(Retention::default().purge(EAGER().rows(50)))
             .build()
             .await
             .unwrap();
@@ -777,7 +778,7 @@ mod slow {
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders"))
                 .serve(postgres::charge::handler())
-                .purge(EAGER())
+                .retention(Retention::default().purge(EAGER()))
                 .report_interval(None)
                 .build()
                 .await
@@ -846,7 +847,7 @@ mod slow {
         let inbox = Inbox::builder(sandbox.another_pool(6).await)
             .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
-            .purge(EAGER().rows(1000))
+            .retention(Retention::default().purge(EAGER().rows(1000)))
             .report_interval(None)
             .build()
             .await

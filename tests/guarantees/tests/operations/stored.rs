@@ -12,8 +12,8 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, Replay};
 use inbox_runtime::stored::{ReplayRequest, Selection, StoppedAggregate, StoredMessages};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, MessageId, OperatorError, PurgePolicy, State, Tables,
-    Tx, inbox_handler,
+    Attempt, Envelope, HandlerError, Inbox, MessageId, OperatorError, PurgePolicy, Retention,
+    State, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Database as _, PgPool, Postgres};
@@ -374,8 +374,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", MemoryBroker::new().queue("orders"))
             .register(hang::handler())
-            .keep_stored(Duration::from_hours(48))
-            .purge(PurgePolicy::default().interval(Duration::from_secs(1)));
+            .retention(Retention::default().stored(Duration::from_hours(48)).purge(PurgePolicy::default().interval(Duration::from_secs(1))));
         let running = Running::start(inbox.build().await.unwrap());
         eventually("a message is purged", || async { ids_where(&sandbox, "TRUE").await.len() < 5 }).await;
         running.stop().await;

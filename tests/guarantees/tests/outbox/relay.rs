@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use inbox_guarantees::{TestDatabase, eventually, on_each_database, on_each_server};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::outbox::OutboxState;
-use inbox_runtime::{Publish as _, PurgePolicy};
+use inbox_runtime::{Publish as _, PurgePolicy, Retention};
 use sqlx::Sqlite;
 
 use crate::post::{Fault, Post};
@@ -151,7 +151,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["dead"], Fault::Invalid);
         scene.publish(&["old", "dead"]).await;
-        let running = start(scene.relay().keep_sent(HOUR).purge(PurgePolicy::default().interval(SECOND))).await;
+        let running = start(scene.relay().retention(Retention::default().sent(HOUR).purge(PurgePolicy::default().interval(SECOND)))).await;
         scene.until_rows(0, "status = 'pending'").await;
         scene.publish(&["new"]).await;
         scene.until_rows(2, "status = 'sent'").await;
@@ -324,13 +324,13 @@ async fn a_second_publisher_and_an_endless_retention_are_refused_at_the_start() 
     let twice = scene
         .relay()
         .relay(Post::default())
-        .keep_sent(std::time::Duration::MAX);
+        .retention(Retention::default().sent(std::time::Duration::MAX));
     let refused = twice.build().await.unwrap_err();
     let [retention, publishers] = refused.problems() else {
         panic!("{refused}")
     };
     assert!(
-        retention.contains("keep_sent(") && publishers.contains("more than once"),
+        retention.contains("Retention::sent(") && publishers.contains("more than once"),
         "{refused}"
     );
 }

@@ -9,8 +9,8 @@ use inbox_guarantees::{
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::stored::Selection;
 use inbox_runtime::{
-    Attempt, HandlerError, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, State, Steps, Tx,
-    inbox_handler,
+    Attempt, HandlerError, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, Retention, State,
+    Steps, Tx, inbox_handler,
 };
 use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;
@@ -214,7 +214,7 @@ on_each_database! {
                  VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
             )).await;
         }
-        let running = start(inbox(&scene, &card, charge::handler()).purge(PurgePolicy::default().interval(SECOND))).await;
+        let running = start(inbox(&scene, &card, charge::handler()).retention(Retention::default().purge(PurgePolicy::default().interval(SECOND)))).await;
         eventually("one is purged", || async { scene.count("inbox_steps").await < 3 }).await;
         running.stop().await;
         assert_eq!(scene.count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'").await, 2);

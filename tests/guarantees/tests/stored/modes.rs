@@ -1,8 +1,6 @@
 //! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
 
-use inbox_guarantees::{
-    TestDatabase as _, all_acked, eventually, on_each_database, on_each_server,
-};
+use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{HandlerError, RetryPolicy};

@@ -13,8 +13,8 @@ use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, PurgePolicy, RetryPolicy,
-    Steps, Tables, Tx, inbox_handler,
+    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, PurgePolicy, Retention,
+    RetryPolicy, Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgPool, Postgres, Row as _};
@@ -123,10 +123,12 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
         .source("orders", source)
         .serve(charge::handler())
         .behind_transaction_pooler()
-        .purge(
-            PurgePolicy::default()
-                .rows(20)
-                .interval(Duration::from_secs(1)),
+        .retention(
+            Retention::default().purge(
+                PurgePolicy::default()
+                    .rows(20)
+                    .interval(Duration::from_secs(1)),
+            ),
         )
         .build()
         .await

@@ -11,7 +11,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::Patience;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, Retention, State, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Semaphore;
@@ -70,7 +70,7 @@ impl Scene {
             .poll_interval(Duration::from_secs(60 * 60))
             .messages_per_transaction(messages_per_transaction)
             .report_interval(None)
-            .without_purge();
+            .retention(Retention::forever());
         let running = Running::start(inbox.build().await.unwrap());
         let version = "SELECT current_setting('server_version_num')::bigint / 10000";
         let is_13 = Postgres::number(&sandbox.pool, version).await == 13;

@@ -6,7 +6,7 @@ use inbox_guarantees::script::{Script, Stage, run};
 use inbox_guarantees::{
     OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server, unique,
 };
-use inbox_runtime::{HandlerError, MessageId, PurgePolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, PurgePolicy, Retention, State, Tx, inbox_handler};
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
 
@@ -118,7 +118,7 @@ async fn a_claim_in_work_does_not_hold_up_the_purge_on_mysql() {
             &sandbox.pool,
             Script::default(),
             mysql::charge::handler(),
-            |builder| builder.purge(purge),
+            |builder| builder.retention(Retention::default().purge(purge)),
         )
         .await;
         eventually("all that expired is purged", || async {
