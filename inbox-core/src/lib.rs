@@ -47,8 +47,8 @@ pub use db::{
 };
 #[doc(hidden)]
 pub use db::{
-    ClosedUnlessDone, Filed, MessageState, Passed, PassedOverRows, Report, ReportRows, Sleepers,
-    StoredEntry, SurveyRows, TableSize, TestRows, Unfinished, WaitingEntry, WorkLeft, migrations,
+    ClosedUnlessDone, Filed, MessageState, Report, ReportRows, Sleepers, StoredEntry, SurveyRows,
+    TableSize, TestRows, Unfinished, WaitingEntry, WorkLeft, migrations,
 };
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,

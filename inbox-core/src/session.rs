@@ -12,8 +12,8 @@ use crate::db::driver::check_depth;
 use crate::db::outbox::write::OutboxName;
 use crate::db::{
     ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, ErrorClass, Existing, FoundClaim,
-    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PassedOverRows, PurgeBatch, Purged,
-    RoundBegin, StepRows, StoredRows, TransactionOptions, answer, attempts, commit,
+    InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, RoundBegin, StepRows,
+    StoredRows, TransactionOptions, answer, attempts, commit,
 };
 use crate::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::error::{HandlerError, chain};
@@ -383,12 +383,6 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(counted.all())
     }
 
-    /// Says in the open transaction whether a message that has failed may be [woken](crate::StoredRows::wake).
-    pub async fn set_wakeable(&mut self, key: ClaimKey<'_>, is_wakeable: bool) -> sqlx::Result<()> {
-        attempts::set_wakeable::<Db>(self.tx.conn(), &self.layout.statements, key, is_wakeable)
-            .await
-    }
-
     /// The time since the first counted failure of a message, read in the open transaction.
     pub async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
         attempts::failing_for::<Db>(self.tx.conn(), &self.layout.statements, key).await
@@ -447,11 +441,6 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.layout.statements)
-    }
-
-    /// What consumers have passed over, in the open transaction.
-    pub fn passed_over(&mut self) -> PassedOverRows<'_, Db> {
-        PassedOverRows::new(self.tx.conn(), &self.layout.statements)
     }
 
     /// The outbox, in the open transaction.

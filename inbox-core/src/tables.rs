@@ -25,7 +25,6 @@ pub struct Tables {
     outbox: String,
     steps: String,
     reports: String,
-    passed_over: String,
     migrations: String,
 }
 
@@ -42,7 +41,6 @@ impl Default for Tables {
             outbox: "inbox_outbox".to_owned(),
             steps: "inbox_steps".to_owned(),
             reports: "inbox_reports".to_owned(),
-            passed_over: "inbox_passed_over".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -122,13 +120,6 @@ impl Tables {
         self
     }
 
-    /// Names the table of messages that a consumer has passed over (default `inbox_passed_over`).
-    #[must_use]
-    pub fn passed_over(mut self, name: impl Into<String>) -> Self {
-        self.passed_over = name.into();
-        self
-    }
-
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -151,7 +142,6 @@ impl Tables {
             outbox: named("outbox"),
             steps: named("steps"),
             reports: named("reports"),
-            passed_over: named("passed_over"),
             migrations: named("migrations"),
         }
     }
@@ -216,12 +206,6 @@ impl Tables {
         &self.reports
     }
 
-    /// The name of the table of messages that were passed over.
-    #[must_use]
-    pub fn passed_over_name(&self) -> &str {
-        &self.passed_over
-    }
-
     /// The name of the ledger of migrations.
     #[must_use]
     pub fn migrations_name(&self) -> &str {
@@ -266,7 +250,7 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 11] {
+    pub(crate) const fn all(&self) -> [(&'static str, &str); 10] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -277,7 +261,6 @@ impl Tables {
             ("outbox", self.outbox.as_str()),
             ("table of steps", self.steps.as_str()),
             ("table of reports", self.reports.as_str()),
-            ("table of what was passed over", self.passed_over.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

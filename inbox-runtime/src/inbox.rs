@@ -14,7 +14,7 @@ use crate::admin::stored::{Progress, Rehearsal};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, keep_watch};
-use crate::process::{Review, nack, rehearse, run_store, run_worker};
+use crate::process::{nack, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
 
@@ -29,7 +29,6 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
     pub(crate) reporter: Option<Reporter<Db>>,
-    pub(crate) review: Option<Review<Db>>,
 }
 
 /// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
@@ -149,7 +148,6 @@ impl<Db: InboxDatabase> Inbox<Db> {
             self.relay
                 .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
-        tasks.extend(self.review.map(|review| tokio::spawn(review.run())));
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         tasks.extend(
             self.reporter

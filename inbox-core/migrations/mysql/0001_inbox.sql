@@ -47,7 +47,6 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     last_failure    TEXT NOT NULL,
     starts          INT NOT NULL DEFAULT 0,
-    is_wakeable     INT NOT NULL DEFAULT 0,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_attempts_last_failed_at (last_failed_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
@@ -165,17 +164,4 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
     written_at DATETIME(6) NOT NULL,
     expires_at DATETIME(6) NOT NULL,
     PRIMARY KEY (kind, name)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
-
--- Messages that a consumer skipped while one of its subscriptions was new.
-CREATE TABLE IF NOT EXISTS inbox_passed_over (
-    id            BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
-    consumer_name VARBINARY(255) NOT NULL,
-    kept_for      LONGTEXT NOT NULL,
-    source        TEXT NOT NULL,
-    message_type  TEXT,
-    headers       LONGTEXT NOT NULL,
-    payload       LONGBLOB NOT NULL,
-    kept_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-    KEY inbox_passed_over_kept_at (kept_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

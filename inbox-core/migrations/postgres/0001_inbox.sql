@@ -44,7 +44,6 @@ CREATE TABLE inbox_attempts (
     last_failed_at  timestamptz NOT NULL DEFAULT now(),
     last_failure    text NOT NULL,
     starts          integer NOT NULL DEFAULT 0,
-    is_wakeable     integer NOT NULL DEFAULT 0,
     PRIMARY KEY (message_id, consumer_name)
 );
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (last_failed_at);
@@ -167,16 +166,3 @@ CREATE TABLE inbox_reports (
     expires_at timestamptz NOT NULL,
     PRIMARY KEY (kind, name)
 );
-
--- Messages that a consumer skipped while one of its subscriptions was new.
-CREATE TABLE inbox_passed_over (
-    id            bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    consumer_name text COLLATE "C" NOT NULL,
-    kept_for      text NOT NULL,
-    source        text NOT NULL,
-    message_type  text,
-    headers       text NOT NULL,
-    payload       bytea NOT NULL,
-    kept_at       timestamptz NOT NULL DEFAULT now()
-);
-CREATE INDEX inbox_passed_over_kept_at ON inbox_passed_over (kept_at);

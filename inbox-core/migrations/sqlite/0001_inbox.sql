@@ -44,7 +44,6 @@ CREATE TABLE inbox_attempts (
     last_failed_at  TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     last_failure    TEXT NOT NULL,
     starts          INTEGER NOT NULL DEFAULT 0,
-    is_wakeable     INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (message_id, consumer_name)
 ) WITHOUT ROWID;
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (last_failed_at);
@@ -165,16 +164,3 @@ CREATE TABLE inbox_reports (
     expires_at TEXT NOT NULL,
     PRIMARY KEY (kind, name)
 );
-
--- Messages that a consumer skipped while one of its subscriptions was new.
-CREATE TABLE inbox_passed_over (
-    id            INTEGER PRIMARY KEY AUTOINCREMENT,
-    consumer_name TEXT NOT NULL,
-    kept_for      TEXT NOT NULL,
-    source        TEXT NOT NULL,
-    message_type  TEXT,
-    headers       TEXT NOT NULL,
-    payload       BLOB NOT NULL,
-    kept_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
-);
-CREATE INDEX inbox_passed_over_kept_at ON inbox_passed_over (kept_at);

@@ -54,23 +54,6 @@ pub(crate) async fn record<Db: Dialect>(
     Ok(Counted::new(row.integer(0)?, row.integer(1)?))
 }
 
-/// Says whether a message may come before its delay is over. Makes its row if nothing was counted yet.
-pub(crate) async fn set_wakeable<Db: Dialect>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    key: ClaimKey<'_>,
-    is_wakeable: bool,
-) -> sqlx::Result<()> {
-    let attempts = &Db::table_names(statements).attempts;
-    let flag = if is_wakeable { "1" } else { "0" };
-    let changes = [("is_wakeable", flag), ("last_failed_at", Db::CURRENT_TIME)];
-    let insert = key.query::<Db>(format!(
-        "INSERT INTO {attempts} ({KEY_COLUMNS}, attempts, last_failure, is_wakeable) VALUES ($1, $2, 0, '', {flag}) {}",
-        Db::on_conflict(attempts, KEY_COLUMNS, &changes, "TRUE"),
-    ));
-    insert.execute(conn).await.map(drop)
-}
-
 /// The age of a message's row, which must exist.
 pub(crate) async fn failing_for<Db: Dialect>(
     conn: &mut Db::Connection,

@@ -89,7 +89,6 @@ pub struct TableNames {
     pub(super) outbox: String,
     pub(super) steps: String,
     pub(super) reports: String,
-    pub(super) passed_over: String,
     /// Plain names, as values.
     pub(super) schema: String,
     pub(super) plain: Tables,
@@ -108,7 +107,6 @@ impl TableNames {
             outbox: qualified(tables.outbox_name()),
             steps: qualified(tables.steps_name()),
             reports: qualified(tables.reports_name()),
-            passed_over: qualified(tables.passed_over_name()),
             schema: schema.to_owned(),
             plain: tables.clone(),
         }

@@ -14,7 +14,6 @@
 //! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
 //! | `outbox/` | messages to publish: write, take, record, look at |
 //! | `steps` | the answers of calls to outside services |
-//! | `passed_over` | messages that are kept in case a consumer should have taken them |
 //! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
 //! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
@@ -45,7 +44,6 @@ mod migrate;
 #[cfg(feature = "mysql")]
 mod mysql;
 pub(crate) mod outbox;
-mod passed_over;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
@@ -73,7 +71,6 @@ pub use migrate::{MigrationError, migrations};
 pub use outbox::{
     Fate, Look, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, RoundBegin, Unsent,
 };
-pub use passed_over::{Passed, PassedOverRows};
 pub use reports::{Filed, Report, ReportRows};
 pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged, Retention};
 pub use session::TransactionOptions;

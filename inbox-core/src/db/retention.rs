@@ -69,8 +69,6 @@ pub enum Expiring {
     Sent,
     /// The answers of steps, by the time at which they were stored.
     Steps,
-    /// Messages that a consumer has passed over, by the time at which they were kept.
-    PassedOver,
 }
 
 impl Expiring {
@@ -82,14 +80,13 @@ impl Expiring {
             Self::Stored => (&tables.messages, "done_at"),
             Self::Sent => (&tables.outbox, "sent_at"),
             Self::Steps => (&tables.steps, "written_at"),
-            Self::PassedOver => (&tables.passed_over, "kept_at"),
         }
     }
 
     /// The columns that tell one of them from the others.
     pub(super) const fn key(self) -> &'static [&'static str] {
         match self {
-            Self::Sent | Self::PassedOver => &["id"],
+            Self::Sent => &["id"],
             Self::Steps => &["message_id", "consumer_name", "step"],
             _ => &["message_id", "consumer_name"],
         }
@@ -138,7 +135,7 @@ pub enum Purged {
 /// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
 /// for all consumers, and a stored message that is not done needs itself.
 pub(super) fn is_needed(rows: Expiring, tables: &TableNames) -> String {
-    if matches!(rows, Expiring::Sent | Expiring::PassedOver) {
+    if rows == Expiring::Sent {
         return "FALSE".to_owned();
     }
     format!(

@@ -130,11 +130,6 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
                 plain.attempts_name(),
                 Some(Expiring::Attempts),
             ),
-            (
-                &tables.passed_over,
-                plain.passed_over_name(),
-                Some(Expiring::PassedOver),
-            ),
             (&tables.dead_letters, plain.dead_letters_name(), None),
         ] {
             let oldest = expiring.map_or("NULL".to_owned(), |rows| oldest::<Db>(rows, tables));

@@ -28,8 +28,6 @@ pub enum DeadLetterReason {
     NoOrderingKey,
     /// What its handler's `not_before` names is no time. A replay runs it at once.
     InvalidTime,
-    /// Another version of its consumer passed it over, and this one takes it: its `on` or `from` was wrong.
-    Missed,
 }
 
 impl DeadLetterReason {
@@ -45,7 +43,6 @@ impl DeadLetterReason {
         Self::Collision,
         Self::NoOrderingKey,
         Self::InvalidTime,
-        Self::Missed,
     ];
 
     /// The word that is stored.
@@ -62,7 +59,6 @@ impl DeadLetterReason {
             Self::Collision => "collision",
             Self::NoOrderingKey => "no_ordering_key",
             Self::InvalidTime => "invalid_time",
-            Self::Missed => "missed",
         }
     }
 

@@ -7,18 +7,17 @@ use std::time::Duration;
 use inbox_core::{
     BrokerInfo, Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, TransactionOptions,
 };
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
 use crate::inbox::Inbox;
 use crate::maintenance::{Purge, Reporter, Retentions};
 use crate::model::{
-    Attempts, Backlog, Context, Flag, Job, LaneBacklog, Recovery, Registered, Route, Sharing,
-    SharingLimits, Subscriber, UNROUTED_LANE, listens_to,
+    Attempts, Backlog, Context, Flag, Job, LaneBacklog, Registered, Route, Sharing, SharingLimits,
+    UNROUTED_LANE, listens_to,
 };
 use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
-use crate::process::Review;
 use crate::receive::{BrokerReceiver, Poller, SourceChecks};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
@@ -42,11 +41,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
-    let news = Arc::default();
-    let subscribers = subscribers(&config, &news);
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers =
-        candidates.map(|candidate| register(&config, &layout, &consumers, &subscribers, candidate));
+    let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
     let any_source = Route {
         source: String::new(),
         system: "inbox",
@@ -106,7 +102,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         exclusive: [Exclusive::default(), Exclusive::default()],
         to_store,
         backlog,
-        subscribers,
         without_relay: relay.is_none().then(Once::new),
         monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
         clock,
@@ -129,13 +124,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
             policy,
             retentions,
         });
-    let keeps = cx.subscribers.iter().any(|subscriber| subscriber.most > 0);
-    let review = keeps.then(|| {
-        let routes = receivers.iter().map(|receiver| receiver.route.clone());
-        Review::new(Arc::clone(&cx), routes.collect(), news)
-    });
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&cx), any_source.handlers.clone())),
+        poller: Some(Poller::new(Arc::clone(&cx))),
         cx,
         receivers,
         any_source,
@@ -143,24 +133,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         relay,
         purge,
         reporter,
-        review,
     })
-}
-
-fn subscribers<Db: InboxDatabase>(config: &Config<Db>, news: &Arc<Notify>) -> Vec<Arc<Subscriber>> {
-    let consumers = config.consumers();
-    // What a consumer that is alone does not take is a dead letter.
-    let most = match consumers.len() {
-        1 => 0,
-        _ => config.settings.keep_passed_over,
-    };
-    let specs = Vec::from_iter(config.specs());
-    let subscriber = |name| Subscriber::new(name, &specs, most.into(), Arc::clone(news));
-    consumers
-        .into_iter()
-        .map(subscriber)
-        .map(Arc::new)
-        .collect()
 }
 
 fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
@@ -207,7 +180,6 @@ fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     layout: &Layout<Db>,
     consumers: &[&str],
-    subscribers: &[Arc<Subscriber>],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Registered<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
@@ -229,11 +201,6 @@ fn register<Db: InboxDatabase>(
         attempts: spec
             .max_attempts
             .map_or(Attempts::ForADay, Attempts::AtMost),
-        recovery: Recovery::new(),
-        subscriber: subscribers
-            .iter()
-            .find(|subscriber| subscriber.consumer == spec.consumer)
-            .cloned()?,
         first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE

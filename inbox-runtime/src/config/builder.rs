@@ -100,22 +100,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Acks messages of these types that no handler takes, without a row and without a dead letter. A type that only
-    /// a handler without `on` takes, and another misses by one letter, is a dead letter too, unless it is named here.
+    /// Acknowledges messages of these types instead of dead-lettering them when no handler takes them.
     pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         self.config
             .ignored
             .extend(types.into_iter().map(Into::into));
-        self
-    }
-
-    /// Says that these message types are different ones, although they look alike.
-    ///
-    /// Without it the start is refused if two consumers of a source name types that differ by up to two letters, or of which
-    /// one is part of the other: with a typo in `on`, one consumer would miss what is acked for the other.
-    pub fn distinct_types<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
-        let types = types.into_iter().map(Into::into).collect();
-        self.config.distinct_types.push(types);
         self
     }
 
@@ -296,18 +285,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     pub fn retention(mut self, retention: impl Into<Retention>) -> Self {
         self.config.settings.retention = retention.into();
-        self
-    }
-
-    /// How many messages are kept for a new subscription (default 100,000; 0: none), so that what a [wrong `on` or
-    /// `from`](crate::guide::failures#a-wrong-on-or-from) has missed can be replayed.
-    ///
-    /// A subscription is one type from one source. On a source with other consumers it is new until it has processed a
-    /// message, in any process. Until then each message that its consumer passes over costs a row with the payload. The rows go
-    /// with that first message, or else after the [retention](Self::retention). Processes compare their counts once a minute,
-    /// so several can exceed the limit.
-    pub const fn keep_passed_over(mut self, messages: u32) -> Self {
-        self.config.settings.keep_passed_over = messages;
         self
     }
 

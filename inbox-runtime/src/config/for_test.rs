@@ -34,7 +34,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         // One that a crashed process had asked for may be granted after the kit has ended the others.
         settings.lease = Duration::from_secs(5);
         settings.pause_after = u32::MAX;
-        settings.keep_passed_over = 0;
         settings.listen_notify = false;
         settings.report_interval = None;
         let tables = config.tables.clone();

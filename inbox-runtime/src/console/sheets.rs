@@ -283,9 +283,6 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
              broker. Have it sent again with one, then discard this."
         }
         Ok(R::UnknownType) => "Deploy a handler that takes its type, then replay it.",
-        Ok(R::Missed) => {
-            "Replay it if its consumer should have had it, and nobody has done its work by hand."
-        }
         Ok(R::Blocked) => {
             "Another dead letter has its id. Discard the wrong one of the two, and replay the other."
         }

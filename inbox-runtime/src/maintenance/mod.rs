@@ -1,6 +1,5 @@
 //! Background work on the tables: migrations, the startup inspection, the purge, and monitoring reports.
 
-pub(crate) mod history;
 mod inspect;
 mod migrate;
 pub(crate) mod purge;

@@ -2,17 +2,16 @@
 //!
 //! No message depends on it. If it fails or is dropped, figures are missing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
 use tokio_util::sync::CancellationToken;
 
-use super::history::file_proven;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::{Checkout, limited};
-use crate::model::{Context, MAX_RETENTION, Taker};
+use crate::model::{Context, MAX_RETENTION};
 use crate::observe::{Condition, Counts, show_survey};
 
 /// How long a minute's figures are kept.
@@ -33,8 +32,6 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     retentions: Retentions,
-    /// What this process has filed as proven.
-    proven: BTreeSet<Taker>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -47,7 +44,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
             cx,
             interval,
             retentions,
-            proven: BTreeSet::new(),
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -101,7 +97,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 rows.put(name, &self.retentions, MAX_RETENTION).await?;
             }
         }
-        let proven = file_proven(&mut rows, &cx.subscribers, &self.proven).await?;
         rows.put(
             &format!("{} {}", report.minute, report.process),
             &report,
@@ -110,7 +105,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
         .await?;
         conn.finish().await?;
         (self.report, self.counts) = (report, counts);
-        self.proven.extend(proven);
         self.reported_at = Instant::now();
         Ok(())
     }
@@ -140,7 +134,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
             troubles: health.troubles(),
-            doubts: self.cx.monitor.doubts(),
             ..report
         }
     }

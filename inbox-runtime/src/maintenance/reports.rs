@@ -22,8 +22,6 @@ pub(crate) struct ProcessReport {
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
     pub(crate) troubles: Vec<String>,
-    /// Of consumers that may be missing messages.
-    pub(crate) doubts: Vec<String>,
     /// What happened in this minute. Messages that no handler takes have an empty name.
     pub(crate) consumers: BTreeMap<String, Figures>,
     /// How many each consumer has processed in a second, since the report before.
@@ -90,11 +88,7 @@ impl Retentions {
                 settings.retention.processed,
             ),
             (has_sources, Expiring::Steps, settings.retention.processed),
-            (
-                has_sources,
-                Expiring::PassedOver,
-                settings.retention.processed,
-            ),
+            (has_sources, settings.retention.processed),
             (has_sources, Expiring::Stored, settings.retention.stored),
             (has_relay, Expiring::Sent, settings.retention.sent),
         ];

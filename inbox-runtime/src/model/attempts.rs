@@ -33,7 +33,7 @@ pub(crate) struct Spent {
 impl Attempts {
     pub(crate) fn are_used_up(self, spent: Spent) -> bool {
         let Self::AtMost(most) = self else {
-            // Both must agree: the clock may have jumped, and a message that is woken does not wait out its delays.
+            // Both must agree: the clock may have jumped, and an operator may have retried the message early.
             let by_delays = spent.delay.saturating_mul(spent.attempts);
             let is_day_over = spent.since_first.min(by_delays) >= RetryPolicy::DAY;
             return spent.attempts >= FEW_ATTEMPTS && (is_day_over || !spent.may_pass);
@@ -46,14 +46,6 @@ impl Attempts {
         match self {
             Self::AtMost(most) => counted.all() >= most,
             Self::ForADay => Counted::new(0, counted.starts).all() >= FEW_ATTEMPTS,
-        }
-    }
-
-    /// Whether the next attempt may come early. The last few keep their delays, so waking uses up nobody's attempts.
-    pub(crate) const fn allow_waking(self, spent: u32) -> bool {
-        match self {
-            Self::AtMost(most) => most.saturating_sub(spent) > FEW_ATTEMPTS,
-            Self::ForADay => true,
         }
     }
 }
@@ -81,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_clock_that_jumps_nor_waking_ends_the_day() {
+    fn neither_a_clock_that_jumps_nor_early_retries_end_the_day() {
         for (attempts, hours) in [(20, 480), (5000, 1)] {
             assert!(!Attempts::ForADay.are_used_up(spent(attempts, Duration::from_hours(hours))));
         }

@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::backlog::Backlog;
 use super::job::Job;
 use super::settings::Settings;
-use super::subscriber::Subscriber;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::observe::{Clock, Monitor, StepHook, Traces};
 use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
@@ -41,8 +40,6 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// To the task that stores messages. The prefetch of their sources is its bound.
     pub(crate) to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
-    /// One for each consumer.
-    pub(crate) subscribers: Vec<Arc<Subscriber>>,
     /// Where there is no relay: for the one warning that says so.
     pub(crate) without_relay: Option<Once>,
 

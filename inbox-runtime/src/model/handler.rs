@@ -5,10 +5,8 @@ use std::sync::{Arc, Once};
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, InboxDatabase};
 
 use super::attempts::Attempts;
-use super::recovery::Recovery;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
-use super::subscriber::{Subscriber, listens_to, takes_type};
 use crate::observe::Counters;
 
 pub(crate) struct Registered<Db: InboxDatabase> {
@@ -23,11 +21,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) begin_impatient: Arc<str>,
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
-    pub(crate) recovery: Recovery,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
-    /// Its consumer.
-    pub(crate) subscriber: Arc<Subscriber>,
     /// For the warning that its `order_by` has found nothing.
     pub(crate) first_without_key: Once,
 }
@@ -44,4 +39,14 @@ pub(crate) fn handler_of_row<'h, Db: InboxDatabase>(
         .iter()
         .filter(|handler| handler.spec.consumer == consumer && takes_type(&handler.spec, type_name))
         .max_by_key(|handler| listens_to(&handler.spec, source))
+}
+
+/// Returns `true` if a handler takes messages from this source.
+pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
+    spec.from.is_empty() || spec.from.contains(&source)
+}
+
+/// Returns `true` if a handler takes messages of this type.
+pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
+    spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Passed, Peer, Reply};
+use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Peer, Reply};
 
 use super::attempts::FEW_ATTEMPTS;
 use super::handler::Registered;
@@ -52,8 +52,6 @@ pub(crate) enum Unrouted {
     Ignored,
     /// A dead letter, for this reason.
     Refused(String),
-    /// Others take it. It is kept for a consumer that does not, in case it should.
-    PassedOver(Box<Passed>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,8 +78,6 @@ impl<Db: InboxDatabase> Job<Db> {
                 Ok(handler) => route
                     .ordering_key(&envelope, handler)
                     .map(|key| OrderingKey::of(&key)),
-                // One worker writes them, so their rows are in the order of arrival.
-                Err(Unrouted::PassedOver(_)) => Some(OrderingKey::of("")),
                 Err(_) => None,
             },
             group_limit: runs_alone.then_some(1),

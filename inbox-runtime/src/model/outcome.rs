@@ -15,8 +15,6 @@ pub(crate) enum Finished {
     Parked,
     /// It waits in the database for its stored handler.
     Stored,
-    /// It was passed over, and is kept in case that was a mistake.
-    Kept,
 }
 
 /// Why a message is tried again. Only `Failed` can have cost it an attempt.

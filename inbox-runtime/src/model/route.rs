@@ -5,14 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId,
-    OrderBy,
+    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy,
 };
 
-use super::handler::Registered;
+use super::handler::{Registered, listens_to, takes_type};
 use super::place;
-use super::subscriber::{listens_to, takes_type};
-use super::typos::is_nearly;
 use crate::observe::Counters;
 
 pub(crate) struct Route<Db: InboxDatabase> {
@@ -56,20 +53,6 @@ impl<Db: InboxDatabase> Route<Db> {
     ) -> impl Iterator<Item = &'r Arc<Registered<Db>>> {
         self.handlers.iter().filter(move |handler| {
             listens_to(&handler.spec, &self.source) && takes_type(&handler.spec, type_name)
-        })
-    }
-
-    /// A handler that misses this type by a letter, while only handlers without `on` take it.
-    pub(crate) fn near_miss(&self, type_name: &str) -> Option<&HandlerSpec> {
-        let takers = || self.takers(Some(type_name)).map(|handler| &handler.spec);
-        if takers().any(|spec| !spec.on.is_empty()) || self.ignored.contains(type_name) {
-            return None;
-        }
-        let mut specs = self.handlers.iter().map(|handler| &handler.spec);
-        specs.find(|spec| {
-            listens_to(spec, &self.source)
-                && takers().all(|taker| taker.consumer != spec.consumer)
-                && spec.on.iter().any(|named| is_nearly(named, type_name))
         })
     }
 

@@ -53,8 +53,6 @@ struct State {
     sources: Named<SourceWatch>,
     relay: Option<Arc<RelayWatch>>,
     fault: Mutex<Option<(Instant, String)>>,
-    /// What is said of consumers that may be missing messages.
-    doubts: Mutex<Vec<String>>,
     stop: CancellationToken,
 }
 
@@ -73,7 +71,6 @@ impl Monitor {
             sources,
             relay,
             fault: Mutex::default(),
-            doubts: Mutex::default(),
             stop,
         }))
     }
@@ -169,18 +166,6 @@ impl Monitor {
     pub(crate) fn report_fault(&self, what: &str, error: &str) {
         tracing::error!(error, "{what}; the message is tried again");
         *lock(&self.0.fault) = Some((Instant::now(), format!("{what}: {error}")));
-    }
-
-    /// Shows these in place of the last ones, and logs those that are new.
-    pub(crate) fn show_doubts(&self, doubts: Vec<String>) {
-        let mut shown = lock(&self.0.doubts);
-        let new = doubts.iter().filter(|doubt| !shown.contains(doubt));
-        new.for_each(|doubt| tracing::warn!("{doubt}"));
-        *shown = doubts;
-    }
-
-    pub(crate) fn doubts(&self) -> Vec<String> {
-        lock(&self.0.doubts).clone()
     }
 }
 

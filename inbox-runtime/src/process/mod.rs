@@ -1,7 +1,6 @@
 //! The one way through, from the queue to the ack. Begin with `path.rs`.
 
 mod outside;
-mod passed_over;
 mod path;
 mod recover;
 mod rehearse;
@@ -9,7 +8,6 @@ mod steps;
 mod store;
 mod worker;
 
-pub(crate) use passed_over::Review;
 pub(crate) use path::run_worker;
 pub(crate) use rehearse::rehearse;
 pub(crate) use store::run_store;

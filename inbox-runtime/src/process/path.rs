@@ -12,7 +12,6 @@ use inbox_core::InboxDatabase;
 use tracing::Instrument as _;
 
 use super::outside::call_outside;
-use super::passed_over::keep;
 use super::recover::{recover, refuse, resume};
 use super::steps::{
     Work, claim, claim_behind_steps, commit, fence, handle, identify, settle, skip, starts,
@@ -28,7 +27,6 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(cx: Arc<Context<Db>>, number: 
         let jobs = match work {
             Work::Group(group) => process(worker, group).await,
             Work::Refused(job, why) => refuse(worker, job, why).await,
-            Work::PassedOver(job) => Box::pin(keep(worker, job)).await,
             Work::NotDue(job) => Jobs::from_buf([job]),
         };
         settle(worker, jobs).await;

@@ -5,12 +5,12 @@ use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Delivery, Envelope, InboxDatabase, Peer, Settle};
+use inbox_core::{Delivery, Envelope, InboxDatabase, Settle};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::model::{
-    Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list, place,
+    Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list,
 };
 
 /// What each job of a delivery is for. There is at least one.
@@ -24,7 +24,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     slot: OwnedSemaphorePermit,
     stored: Option<Arc<Stored>>,
 ) {
-    let parts = parts(cx, route, &delivery.envelope, stored.as_deref());
+    let parts = parts(route, &delivery.envelope, stored.as_deref());
     let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
     let receipt = Arc::new(Receipt {
         at: Instant::now(),
@@ -57,7 +57,6 @@ pub(super) fn is_in_work<Db: InboxDatabase>(
 }
 
 fn parts<Db: InboxDatabase>(
-    cx: &Context<Db>,
     route: &Route<Db>,
     envelope: &Envelope,
     stored: Option<&Stored>,
@@ -68,7 +67,7 @@ fn parts<Db: InboxDatabase>(
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
     let consumer = stored.and_then(Stored::addressee);
-    let mut parts: Parts<Db> = match consumer {
+    let parts: Parts<Db> = match consumer {
         Some(consumer) => SmallVec::from_iter(
             handler_of_row(&route.handlers, consumer, &route.source, type_name)
                 .cloned()
@@ -79,39 +78,7 @@ fn parts<Db: InboxDatabase>(
     if parts.is_empty() {
         return smallvec![Err(without_handler(route, envelope, stored))];
     }
-    // A client hears who took its request.
-    let is_for_all = consumer.is_none() && route.capabilities.peer != Peer::Client;
-    if is_for_all && !type_name.is_some_and(|name| route.ignored.contains(name)) {
-        add_for_the_others(cx, route, type_name, &mut parts);
-    }
     parts
-}
-
-/// What consumers that do not take a message may be missing, the ack must not lose.
-fn add_for_the_others<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    route: &Route<Db>,
-    type_name: Option<&str>,
-    parts: &mut Parts<Db>,
-) {
-    if let Some(name) = type_name
-        && let Some(spec) = route.near_miss(name)
-    {
-        return parts.push(Err(Unrouted::Refused(format!(
-            "messages of type {name:?} miss {}, which takes {}; if that is a typo, let its `on` take them and replay them, \
-             else add the type to the builder's `.ignore([..])`",
-            place(spec),
-            list(spec.on.iter().copied())
-        ))));
-    }
-    for subscriber in &cx.subscribers {
-        let mut takers = parts.iter().flatten();
-        if takers.all(|handler| handler.spec.consumer != subscriber.consumer)
-            && let Some(passed) = subscriber.passes_over(&route.source, type_name)
-        {
-            parts.push(Err(Unrouted::PassedOver(Box::new(passed))));
-        }
-    }
 }
 
 fn without_handler<Db: InboxDatabase>(

@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 10] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -106,7 +106,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
             ("last_failed_at", Time, WithNow),
             ("last_failure", NOTE, Always),
             ("starts", Integer(4), ByDefault("0")),
-            ("is_wakeable", Integer(4), ByDefault("0")),
         ],
         keys: &[IDENTITY],
         expires_by: Some("last_failed_at"),
@@ -214,22 +213,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let passed_over = Needed {
-        name: tables.passed_over_name(),
-        columns: vec![
-            ("id", Integer(8), WithSerial),
-            ("consumer_name", CONSUMER, Always),
-            ("kept_for", HEADERS, Always),
-            ("source", NAME, Always),
-            ("message_type", NOTE, Sometimes),
-            ("headers", HEADERS, Always),
-            ("payload", PAYLOAD, Always),
-            ("kept_at", Time, WithNow),
-        ],
-        keys: &[&["id"]],
-        expires_by: Some("kept_at"),
-        privileges: &["SELECT", "INSERT", "DELETE"],
-    };
     [
         claims,
         dead_letters,
@@ -240,6 +223,5 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         outbox,
         steps,
         reports,
-        passed_over,
     ]
 }

@@ -98,7 +98,6 @@ mod tests {
             (Expiring::Stored, "(done_at>? AND done_at<?)"),
             (Expiring::Sent, "(sent_at>? AND sent_at<?)"),
             (Expiring::Steps, "(written_at>? AND written_at<?)"),
-            (Expiring::PassedOver, "(kept_at>? AND kept_at<?)"),
         ] {
             for statement in &examine_and_delete(&tables, rows) {
                 let plan = plan(&mut conn, statement).await;

@@ -1,12 +1,11 @@
-//! What is due, and what is made due before its time. Each of these runs by itself, outside any transaction.
+//! Finds the messages that are due, and corrects their dates after a clock jump. Each statement runs outside any transaction.
 
 use std::time::{Duration, SystemTime};
 
 use super::lease::is_due;
 use super::rows::{AT_ONCE, StoredRows};
-use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::{Dialect, has_id, list};
-use crate::db::driver::{Answers, one_row};
+use crate::db::driver::one_row;
 use crate::db::time::moment;
 use crate::message::ConsumerName;
 
@@ -100,28 +99,6 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             has_more |= self.update_found(ids, &changes, &is_misdated).await?;
         }
         Ok(has_more)
-    }
-
-    /// Makes a consumer's messages due now that are wakeable and last failed more than `age` ago. Takes a thousand at
-    /// most, and returns whether there may be more.
-    pub async fn wake(&mut self, consumer: &ConsumerName, age: Duration) -> sqlx::Result<bool> {
-        let now = Db::CURRENT_TIME;
-        let sleeps = format!("status = 'pending' AND next_attempt_at > {now}");
-        let select = format!(
-            "SELECT id FROM {messages} AS waiting JOIN {attempts} AS failed USING ({KEY_COLUMNS}) \
-             WHERE consumer_name = '{consumer}' AND {sleeps} AND is_wakeable = 1 AND last_failed_at <= {then} \
-             LIMIT {AT_ONCE}",
-            messages = self.table,
-            attempts = Db::table_names(self.statements).attempts,
-            then = Db::now_plus(&format!("-{}", age.as_micros())),
-        );
-        let rows = Answers::<Db>::to(self.conn, select).await.into_rows()?;
-        let ids = rows
-            .iter()
-            .map(|row| row.integer(0))
-            .collect::<Result<_, _>>()?;
-        self.update_found(ids, &format!("next_attempt_at = {now}"), &sleeps)
-            .await
     }
 
     /// Changes rows that were read first, because an UPDATE that searches would lock what workers write. Returns

@@ -44,7 +44,6 @@
 //! |---|---|---|
 //! | `attempts_exhausted`, `rejected`, `undecodable` | the handler could not | repair it, then replay |
 //! | `unknown_type` | no handler takes the type | register one, then replay: whoever takes the type gets it |
-//! | `missed` | another version of the consumer passed it over, and this one takes it | replay, unless its work was done by hand |
 //! | `blocked` | another message under its id is an open dead letter | decide which of both is right, discard the other, replay |
 //! | `invalid_id` | it cannot be told from other messages, so each delivery has an entry of its own | correct the handler's `id`, then replay; or send it again with an id, then discard |
 //! | `handler_committed` | the handler committed by itself, its effect may be half done | look at the data; replay by force, or discard |

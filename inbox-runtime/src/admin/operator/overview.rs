@@ -148,7 +148,7 @@ impl Overview {
     /// What is no trouble, but all that shows of a wrong type, source or queue.
     pub(crate) fn hints(&self) -> BTreeSet<String> {
         let reports = || self.running().map(|filed| &filed.report);
-        let mut hints = BTreeSet::from_iter(reports().flat_map(|report| report.doubts.clone()));
+        let mut hints = BTreeSet::new();
         let is_quiet = |(name, consumer): &(&String, &Consumer)| {
             !name.is_empty() && consumer.running > 0 && consumer.is_quiet
         };

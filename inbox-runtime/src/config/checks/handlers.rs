@@ -1,12 +1,10 @@
 //! What can be wrong with handlers.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use inbox_core::{
     ConsumerName, HandlerSpec, IdFrom, Isolation, OnDeadLetter, RetryDelays, broker_side_identifier,
 };
 
-use crate::model::{RetryPolicy, list, place, resemble};
+use crate::model::{RetryPolicy, list, place};
 
 pub(super) fn handlers(
     specs: &[HandlerSpec],
@@ -70,46 +68,6 @@ pub(super) fn handlers(
         }
     }
     problems
-}
-
-/// Types of two consumers that look like one. With a typo, its consumer would never see what the other has had acked.
-pub(super) fn similar_types(specs: &[HandlerSpec], distinct: &[BTreeSet<String>]) -> Vec<String> {
-    let are_both_meant = |one: &str, other: &str| {
-        let names = |consumer, name| {
-            specs
-                .iter()
-                .any(|spec| spec.consumer == consumer && spec.on.contains(&name))
-        };
-        distinct
-            .iter()
-            .any(|types| types.contains(one) && types.contains(other))
-            || specs
-                .iter()
-                .any(|spec| names(spec.consumer, one) && names(spec.consumer, other))
-    };
-    let named = Vec::from_iter(
-        specs
-            .iter()
-            .flat_map(|spec| spec.on.iter().map(move |name| (*name, spec))),
-    );
-    let mut problems = BTreeMap::new();
-    for &(one, its) in &named {
-        for &(other, others) in &named {
-            if one < other
-                && meet(its.from, others.from)
-                && resemble(one, other)
-                && !are_both_meant(one, other)
-            {
-                problems.entry((one, other)).or_insert(format!(
-                    "{} takes the type `{one}`, and {} takes `{other}`; if one is a typo, its consumer would miss its \
-                     messages: correct that `on`, or add `.distinct_types([{one:?}, {other:?}])`",
-                    place(its),
-                    place(others)
-                ));
-            }
-        }
-    }
-    problems.into_values().collect()
 }
 
 /// Options that need another one. The attribute refuses the same; this is for a spec that is written by hand.
@@ -200,26 +158,6 @@ mod tests {
             .is_empty()
         );
         assert!(problems_of(&[spec("billing"), spec("stock")], &["orders"]).is_empty());
-    }
-
-    #[test]
-    fn similar_types_of_two_consumers_are_named_once_unless_both_are_meant() {
-        let (right, wrong) = (
-            spec("mail").on(&["OrderPlaced"]),
-            spec("ledger").on(&["OrdrPlacd"]),
-        );
-        let found = similar_types(&[right, wrong, spec("stock").on(&["OrderPlaced"])], &[]);
-        assert!(
-            found.len() == 1
-                && found[0].contains(r#"distinct_types(["OrderPlaced", "OrdrPlacd"])"#),
-            "{found:?}"
-        );
-        for meant in [
-            [right.from(&["a"]), wrong.from(&["b"]), spec("audit")],
-            [right, wrong, spec("mail").on(&["OrdrPlacd"])],
-        ] {
-            assert_eq!(similar_types(&meant, &[]), [""; 0]);
-        }
     }
 
     #[test]

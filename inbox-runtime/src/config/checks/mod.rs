@@ -30,7 +30,6 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     [
         missing(config),
         handlers::handlers(&specs, &names, Db::ISOLATION_LEVELS, Db::NAME),
-        handlers::similar_types(&specs, &config.distinct_types),
         state(config),
         answers::problems(config),
         unknown_sources(config, &names),

@@ -293,7 +293,7 @@ fn time(text: &str) -> Result<SystemTime, &'static str> {
 type Rename = fn(Tables, String) -> Tables;
 
 fn renaming(text: &str) -> Result<(Rename, String), String> {
-    const ROLES: [(&str, Rename); 11] = [
+    const ROLES: [(&str, Rename); 10] = [
         ("processed", Tables::processed),
         ("dead_letters", Tables::dead_letters),
         ("attempts", Tables::attempts),
@@ -303,7 +303,6 @@ fn renaming(text: &str) -> Result<(Rename, String), String> {
         ("outbox", Tables::outbox),
         ("steps", Tables::steps),
         ("reports", Tables::reports),
-        ("passed_over", Tables::passed_over),
         ("migrations", Tables::migrations),
     ];
     let found = text.split_once('=').and_then(|(role, name)| {

@@ -12,12 +12,9 @@ use crate::process::worker::{Failure, FailureKind, Member, Worker, guarded, stat
 
 const COUNTING: &str = "counting the failure";
 
-/// Nobody can wake a message at its broker, so one that could be woken waits there no longer than this.
-const LONGEST_AT_THE_BROKER: Duration = Duration::from_secs(8);
-
 enum Next {
     GiveUp,
-    Wait { delay: Duration, is_wakeable: bool },
+    Wait { delay: Duration },
 }
 
 pub(super) async fn spend<Db: InboxDatabase>(
@@ -26,15 +23,14 @@ pub(super) async fn spend<Db: InboxDatabase>(
     member: &mut Member<Db>,
     failure: &Failure,
 ) -> Outcome {
-    let Next::Wait { delay, is_wakeable } = count(worker, handler, member, failure).await? else {
+    let Next::Wait { delay } = count(worker, handler, member, failure).await? else {
         let reason = DeadLetterReason::AttemptsExhausted;
         return dead_letter::give_up(worker, handler, member, reason, &failure.text).await;
     };
-    let is_long = delay > LONGEST_AT_THE_BROKER.max(worker.cx.settings.retry.max_delay_in_memory);
     // A later try that the handler asked for is no error of which a sender should hear.
     let spares_sender =
         member.job.peer() == Peer::Sender && matches!(failure.kind, FailureKind::Handler(Some(_)));
-    if spares_sender || (is_wakeable && is_long && member.job.receipt.stored_for().is_none()) {
+    if spares_sender {
         return park(worker, handler, member, delay).await;
     }
     wait(worker, handler, member, delay, Retry::Failed(delay)).await
@@ -80,20 +76,12 @@ async fn count<Db: InboxDatabase>(
         statement(COUNTING, session.begin(&worker.cx.begin)).await?;
         Next::Wait {
             delay: pause::delay_of_spared(handler).max(asked.unwrap_or_default()),
-            is_wakeable: asked.is_none(),
         }
     } else if is_last {
         Next::GiveUp
     } else {
-        Next::Wait {
-            delay: spent.delay,
-            is_wakeable: asked.is_none() && !is_final && handler.attempts.allow_waking(attempts),
-        }
+        Next::Wait { delay: spent.delay }
     };
-    if let Next::Wait { is_wakeable, .. } = next {
-        let marking = session.set_wakeable(member.key(handler), is_wakeable);
-        statement(COUNTING, marking).await?;
-    }
     worker.commit(session).await?;
     member.job.has_counts = true;
     if !is_spared {
@@ -120,7 +108,6 @@ fn report<Db: InboxDatabase>(
     attempt: u32,
 ) {
     handler.counters.count(Event::Failure);
-    handler.recovery.note_failure(attempt);
     tracing::warn!(
         consumer = %handler.consumer,
         message_id = %member.id,

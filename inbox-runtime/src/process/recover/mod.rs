@@ -15,7 +15,6 @@ use std::time::Instant;
 use inbox_core::{FailureText, FoundClaim, InboxDatabase, Peer};
 
 pub(super) use self::dead_letter::{other_payload, refuse};
-pub(super) use self::reclaim::{commit_without_claim, try_claim};
 use crate::model::{Outcome, Retry};
 use crate::process::worker::{Abort, Barred, Group, Worker};
 

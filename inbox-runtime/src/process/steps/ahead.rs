@@ -42,9 +42,7 @@ pub(super) fn look_ahead<Db: InboxDatabase>(worker: &mut Worker<'_, Db>, current
             }
         }
         Some(Work::Group(other)) => other.put_back(cx),
-        Some(Work::Refused(job, _) | Work::PassedOver(job) | Work::NotDue(job)) => {
-            cx.queue.put_back(job)
-        }
+        Some(Work::Refused(job, _) | Work::NotDue(job)) => cx.queue.put_back(job),
         None => {}
     }
 }

@@ -15,8 +15,6 @@ pub(crate) enum Work<Db: InboxDatabase> {
     Group(Group<Db>),
     /// It becomes a dead letter.
     Refused(Taken<Job<Db>>, Refusal),
-    /// It is kept for a consumer that does not take it.
-    PassedOver(Taken<Job<Db>>),
     /// Its type is ignored, or it still waits.
     NotDue(Taken<Job<Db>>),
 }
@@ -56,7 +54,6 @@ pub(super) fn gather<Db: InboxDatabase>(
     let handler = match job.handler.clone() {
         Ok(handler) => handler,
         Err(Unrouted::Refused(why)) => return Some(Work::Refused(job, Refusal::NoHandler(why))),
-        Err(Unrouted::PassedOver(_)) => return Some(Work::PassedOver(job)),
         Err(Unrouted::Ignored) => return Some(Work::NotDue(job)),
     };
     let id = match job.id(handler.spec.id) {

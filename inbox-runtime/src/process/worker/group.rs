@@ -242,9 +242,6 @@ impl<Db: InboxDatabase> Group<Db> {
         let finish = |mut member: Member<Db>| {
             let outcome = member.outcome(outcome);
             if outcome == Ok(Finished::Processed) {
-                self.handler
-                    .recovery
-                    .note_success(member.counted().attempts);
                 let meters = &self.handler.counters.meters;
                 meters.note_processed(self.begun, member.job.envelope.published_at);
             }

@@ -18,7 +18,6 @@ pub(crate) fn record<Db: InboxDatabase>(
         Ok(Finished::DeadLetter) => ("dead_letter", Some(Event::DeadLetter)),
         Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
         Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
-        Ok(Finished::Kept) => ("kept", None),
         // Counted when it was written, like the failures that end parked or as dead letters.
         Err(Retry::Failed(_)) => ("retry", None),
         Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
@@ -37,15 +36,6 @@ pub(crate) fn record<Db: InboxDatabase>(
     }
     if let Ok(Finished::Processed | Finished::Stored) = outcome {
         end_pause(job);
-    }
-    // A handler with `not_before` may store messages for weeks until it runs the first.
-    if let Some(handler) = handler
-        && (outcome == Ok(Finished::Processed)
-            || outcome == Ok(Finished::Stored) && handler.spec.not_before.is_some())
-    {
-        handler
-            .subscriber
-            .note_processed(&job.route.source, &job.envelope);
     }
     tracing::debug!(
         consumer = handler.map(|handler| handler.consumer.as_str()),
@@ -77,7 +67,6 @@ pub(crate) fn send_back<Db: InboxDatabase>(job: &mut Job<Db>, reply: Reply) -> R
 fn end_pause<Db: InboxDatabase>(job: &Job<Db>) {
     let was_paused = job.route.unrouted.refusals.note_success() | job.refusals().note_success();
     if was_paused && let Ok(handler) = &job.handler {
-        handler.recovery.note_recovered();
         tracing::info!(consumer = %handler.consumer, source = job.route.source, "a message succeeded; the pause is over");
     }
 }

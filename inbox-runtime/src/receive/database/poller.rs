@@ -1,13 +1,12 @@
 //! Asks the database what is due, and what time it is. With nothing to do that is one statement, which locks nothing.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{ConsumerName, ErrorClass, InboxDatabase, StoredRows};
 
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
-use crate::model::{Context, Registered};
+use crate::model::Context;
 use crate::observe::Clock;
 use crate::wait::backoff;
 
@@ -16,17 +15,14 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) struct Poller<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
-    handlers: Vec<Arc<Registered<Db>>>,
     /// One for each lane.
     consumers: Vec<Option<ConsumerName>>,
-    /// Consumers that work again, and since when, until all their messages are woken.
-    recovered: HashMap<ConsumerName, Instant>,
     /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
     redated: Option<u64>,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
-    pub(crate) fn new(cx: Arc<Context<Db>>, handlers: Vec<Arc<Registered<Db>>>) -> Self {
+    pub(crate) fn new(cx: Arc<Context<Db>>) -> Self {
         Self {
             consumers: cx
                 .backlog
@@ -35,8 +31,6 @@ impl<Db: InboxDatabase> Poller<Db> {
                 .map(|lane| lane.consumer.clone())
                 .collect(),
             cx,
-            handlers,
-            recovered: HashMap::new(),
             redated: None,
         }
     }
@@ -96,31 +90,10 @@ impl<Db: InboxDatabase> Poller<Db> {
         if found.has_stale {
             cx.backlog.note_stale();
         }
-        let may_have_changed = self.wake(&mut rows).await? | self.redate(&mut rows).await?;
+        let may_have_changed = self.redate(&mut rows).await?;
         conn.done();
         let at_once = may_have_changed.then_some(Duration::ZERO);
         Ok(at_once.or(found.next_due).unwrap_or(Duration::MAX))
-    }
-
-    /// Makes due what waits for a handler that works again, a part with each poll. Returns whether there was one.
-    async fn wake(&mut self, rows: &mut StoredRows<'_, Db>) -> sqlx::Result<bool> {
-        for handler in &self.handlers {
-            if let Some(since) = handler.recovery.take(Instant::now()) {
-                let latest = self
-                    .recovered
-                    .entry(handler.consumer.clone())
-                    .or_insert(since);
-                *latest = since.max(*latest);
-            }
-        }
-        // After an error the rest comes when it is due.
-        let recovered = std::mem::take(&mut self.recovered);
-        for (consumer, since) in &recovered {
-            if rows.wake(consumer, since.elapsed()).await? {
-                self.recovered.insert(consumer.clone(), *since);
-            }
-        }
-        Ok(!recovered.is_empty())
     }
 
     /// Corrects dates after a jump of the clock, a part with each poll. Returns whether there was one.

@@ -105,8 +105,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
 
     /// Lets `time` pass at once for all that waits. Retries happen as they would, each when its delay is over.
     ///
-    /// It does that by making the inbox's rows older, so `now()` in your own SQL stays the real time. Nothing is purged,
-    /// and nothing is woken before its time.
+    /// It does that by making the inbox's rows older, so `now()` in your own SQL stays the real time. Nothing is purged.
     pub async fn advance(&self, time: Duration) {
         self.process.advance(time).await;
     }

@@ -216,10 +216,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let is_ignored = type_name
             .as_deref()
             .is_some_and(|name| route.ignored.contains(name));
-        let is_missed = type_name
-            .as_ref()
-            .is_some_and(|name| route.near_miss(name).is_some());
-        if is_missed || (outcomes.is_empty() && !is_ignored) {
+        if outcomes.is_empty() && !is_ignored {
             outcomes.push(refused(
                 rows.last_dead_letter(DeadLetterReason::UnknownType).await,
             ));

@@ -24,7 +24,7 @@ const SETTINGS: [&str; 6] = [
 ];
 
 /// A statement is called by the first of these that it contains, or else `other`.
-const NAMES: [(&str, &str); 12] = [
+const NAMES: [(&str, &str); 11] = [
     ("inbox_lease", "lease"),
     ("inbox_done", "handler: mark as done"),
     ("inbox_history", "handler: history"),
@@ -36,7 +36,6 @@ const NAMES: [(&str, &str); 12] = [
     ("ORDER BY next_attempt_at LIMIT 1", "poll"),
     ("ORDER BY claimed_at", "reaper"),
     ("AND stored_at >", "start: look for dates in the future"),
-    ("is_wakeable", "start: look for messages to wake"),
 ];
 
 /// By the statement's name.

@@ -18,5 +18,4 @@ mod partners;
 #[cfg(feature = "servers")]
 mod slow {
     mod deploys;
-    mod passed_over;
 }

@@ -29,37 +29,25 @@ on_each_database! {
     pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
-        match id.as_str() {
-            "asks" => Err(HandlerError::retry_after(HOUR, "not before noon")),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_waits_goes_at_once_when_the_handler_works_again_here_or_after_a_deploy() {
-        for is_deployed in [false, true] {
-            let sandbox = Db::fresh(4).await;
-            let ids: Vec<_> = (0..10).map(|n| format!("m-{n}")).collect();
-            let script = ids.iter().fold(Script::default(), |script, id| script.once(id, [AWAY]));
-            let start = || Stage::start(&sandbox.pool, script.clone(), charge::handler(), |builder| {
-                builder.retry(every(HOUR)).poll_interval(Duration::from_millis(50))
-            });
-            let mut stage = start().await;
-            for id in &ids {
-                stage.deliver(id).await;
-            }
-            let health = stage.monitor.health();
-            assert!(health.is_ready() && health.needs_attention(), "{health:?}");
-            assert_eq!(health.failing_consumers, ["billing"]);
-            if is_deployed {
-                stage.stop().await;
-                stage = start().await;
-            }
-            stage.deliver("new").await;
-            eventually("all are booked", || async { sandbox.ledger_total().await == 11 }).await;
-            assert!(!stage.monitor.health().needs_attention());
-            stage.stop().await;
+    async fn a_consumer_that_keeps_failing_raises_an_alert_until_its_next_success() {
+        let sandbox = Db::fresh(4).await;
+        let ids: Vec<_> = (0..10).map(|n| format!("m-{n}")).collect();
+        let script = ids.iter().fold(Script::default(), |script, id| script.once(id, [AWAY]));
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.retry(every(HOUR))).await;
+        for id in &ids {
+            stage.deliver(id).await;
         }
+        let health = stage.monitor.health();
+        assert!(health.is_ready() && health.needs_attention(), "{health:?}");
+        assert_eq!(health.failing_consumers, ["billing"]);
+        stage.deliver("new").await;
+        assert!(!stage.monitor.health().needs_attention());
+        stage.stop().await;
+        sandbox.assert_stored_exactly(["new".to_owned()]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -123,26 +111,6 @@ async fn by_default_only_what_a_repeat_cannot_mend_ends_after_five_attempts() {
     sandbox
         .assert_stored_exactly(["away", "expected"].map(String::from))
         .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_delay_that_the_handler_asked_for_is_not_cut_short() {
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
-    let script = Script::default().once("m-1", [AWAY]).once("m-2", [AWAY]);
-    let builder = on(&sandbox.pool, &broker, Capabilities::new())
-        .register(sqlite::charge::handler())
-        .state(script.clone())
-        .retry(every(HOUR));
-    let running = Running::start(builder.build().await.unwrap());
-    for id in ["asks", "m-1", "m-2", "new"] {
-        broker.publish("orders", order(id));
-    }
-    eventually("the others are woken", || async {
-        sandbox.ledger_total().await == 3
-    })
-    .await;
-    running.stop().await;
-    assert_eq!(script.runs("asks"), 1);
 }
 
 #[derive(Default)]

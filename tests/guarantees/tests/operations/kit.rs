@@ -232,36 +232,6 @@ async fn a_source_is_asked_for_and_a_missing_table_is_named() {
     );
 }
 
-#[inbox_handler(consumer = "ledger", on = "OrderPlcaed")]
-async fn misspelt(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_typo_that_another_consumer_hides_is_a_dead_letter_unless_the_type_is_ignored() {
-    for ignored in [None, Some("OrderPlaced")] {
-        let sandbox = sqlx::Postgres::fresh(2).await;
-        let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
-            inbox
-                .register(postgres::inline::handler())
-                .register(misspelt::handler())
-                .ignore(ignored)
-        })
-        .await;
-        match (inbox.deliver(order("m-1")).await, ignored) {
-            (Outcome::DeadLetter(why), None) => assert!(
-                why.contains("takes `OrderPlcaed`; if that is a typo"),
-                "{why}"
-            ),
-            (outcome, _) => assert!(
-                outcome == Outcome::Processed && ignored.is_some(),
-                "{outcome:?}"
-            ),
-        }
-        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
-    }
-}
-
 #[inbox_handler(consumer = "stock", on = "OrderPacked")]
 async fn packed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
     Ok(())
@@ -273,23 +243,18 @@ async fn placed(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()
 }
 
 #[tokio::test]
-async fn similar_types_refuse_the_start_until_they_are_called_distinct() {
+async fn consumers_of_similar_types_run_side_by_side() {
     let sandbox = sqlx::Postgres::fresh(2).await;
-    let start = |distinct: &'static [&'static str]| {
-        TestInbox::start(&sandbox.pool, move |inbox| {
-            let inbox = inbox
-                .register(placed::handler())
-                .register(packed::handler())
-                .register(misspelt::handler());
-            inbox
-                .register(postgres::inline::handler())
-                .distinct_types(distinct.iter().copied())
-        })
-    };
-    let found = panic_of(start(&[])).await;
-    assert!(found.contains("`OrderPacked`, and"), "{found}");
-    let inbox = start(&["OrderPlaced", "OrderPacked", "OrderPlcaed"]).await;
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox
+            .register(placed::handler())
+            .register(packed::handler())
+            .register(postgres::inline::handler())
+    })
+    .await;
     assert_eq!(inbox.deliver(order("m-1")).await, Outcome::Processed);
+    assert_eq!(inbox.consumers_of(&order("m-1")), ["billing", "mail"]);
+    assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 }
 
 #[inbox_handler(consumer = "mail", on = "Purchase")]
