@@ -88,7 +88,6 @@ impl Retentions {
                 settings.retention.processed,
             ),
             (has_sources, Expiring::Steps, settings.retention.processed),
-            (has_sources, settings.retention.processed),
             (has_sources, Expiring::Stored, settings.retention.stored),
             (has_relay, Expiring::Sent, settings.retention.sent),
         ];
