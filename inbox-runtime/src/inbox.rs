@@ -13,7 +13,7 @@ use crate::admin::OperatorError;
 use crate::admin::stored::{Progress, Rehearsal};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
-use crate::observe::{Monitor, keep_watch};
+use crate::observe::{Monitor, log_alerts};
 use crate::process::{nack, rehearse, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
@@ -97,8 +97,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let mut running = pin!(joined(self.spawn()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
-            () = keep_watch(cx.monitor.clone()) => {}
-            () = cx.monitor.keep_showing() => {}
+            () = log_alerts(cx.monitor.clone()) => {}
+            () = cx.monitor.update_gauges() => {}
         }
         tracing::info!(timeout = ?cx.settings.shutdown_timeout, "stopping");
         cx.stop.cancel();

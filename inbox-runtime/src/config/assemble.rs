@@ -17,7 +17,9 @@ use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Registered, Route, Sharing, SharingLimits,
     UNROUTED_LANE, listens_to,
 };
-use crate::observe::{Clock, Counters, Monitor, RelayWatch, SourceMeters, SourceWatch, Watched};
+use crate::observe::{
+    Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
+};
 use crate::receive::{BrokerReceiver, Poller, SourceChecks};
 use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
@@ -69,8 +71,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
             .handlers
             .retain(|handler| listens_to(&handler.spec, &route.source));
         receivers.push(BrokerReceiver {
-            watch: Arc::new(SourceWatch {
-                health: Watched::default(),
+            watch: Arc::new(SourceTracker {
+                health: ConditionTracker::default(),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
             source,
@@ -214,7 +216,7 @@ fn register<Db: InboxDatabase>(
 fn monitor<Db: InboxDatabase>(
     any_source: &Route<Db>,
     receivers: &[BrokerReceiver<Db>],
-    relay: Option<Arc<RelayWatch>>,
+    relay: Option<Arc<RelayTracker>>,
     stop: CancellationToken,
 ) -> Monitor {
     let handlers = any_source.handlers.iter();

@@ -113,8 +113,8 @@ pub(super) fn processes(overview: &Overview) -> Sheet {
                 [
                     Cell::text(&report.process),
                     match presence {
-                        Presence::Running if report.troubles.is_empty() => State("running", true),
-                        Presence::Running => State("in trouble", false),
+                        Presence::Running if report.alerts.is_empty() => State("running", true),
+                        Presence::Running => State("unhealthy", false),
                         Presence::Stopped => Cell::text("stopped"),
                         Presence::Silent => State("silent", false),
                     },

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::{Checkout, limited};
 use crate::model::{Context, MAX_RETENTION};
-use crate::observe::{Condition, Counts, show_survey};
+use crate::observe::{Condition, Counts, record_table_stats};
 
 /// How long a minute's figures are kept.
 const HISTORY: Duration = Duration::from_mins(62);
@@ -133,7 +133,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
-            troubles: health.troubles(),
+            alerts: health.alerts(),
             ..report
         }
     }
@@ -164,7 +164,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }) = &survey
         {
             let lag = |table| retentions.purge_lag(table).unwrap_or_default();
-            show_survey(unfinished, tables.iter().map(|table| (table, lag(table))));
+            record_table_stats(unfinished, tables.iter().map(|table| (table, lag(table))));
         }
         conn.finish().await
     }

@@ -21,7 +21,7 @@ pub(crate) struct ProcessReport {
     /// Whether each is up.
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
-    pub(crate) troubles: Vec<String>,
+    pub(crate) alerts: Vec<String>,
     /// What happened in this minute. Messages that no handler takes have an empty name.
     pub(crate) consumers: BTreeMap<String, Figures>,
     /// How many each consumer has processed in a second, since the report before.

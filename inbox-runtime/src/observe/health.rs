@@ -52,12 +52,12 @@ impl Health {
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
-        !self.troubles().is_empty()
+        !self.alerts().is_empty()
     }
 
     /// Why it [needs attention](Self::needs_attention), one sentence for each reason.
     #[must_use]
-    pub fn troubles(&self) -> Vec<String> {
+    pub fn alerts(&self) -> Vec<String> {
         let down = |server: &str, condition: &Condition| match condition {
             Condition::Down { since, error, .. } => Some(format!(
                 "{server} has been down for {} s: {error}",
@@ -65,9 +65,9 @@ impl Health {
             )),
             _ => None,
         };
-        let mut troubles = Vec::from_iter(down("the database", &self.database));
+        let mut alerts = Vec::from_iter(down("the database", &self.database));
         for (name, source) in &self.sources {
-            troubles.extend(down(&format!("the source `{name}`"), source));
+            alerts.extend(down(&format!("the source `{name}`"), source));
         }
         for (kind, names, state) in [
             (
@@ -86,7 +86,7 @@ impl Health {
                 "fails on every message",
             ),
         ] {
-            troubles.extend(
+            alerts.extend(
                 names
                     .iter()
                     .map(|name| format!("the {kind} `{name}` {state}")),
@@ -94,16 +94,16 @@ impl Health {
         }
         let dead_letters = self.recent_dead_letters;
         if dead_letters >= TOO_MANY.into() {
-            troubles.push(format!(
+            alerts.push(format!(
                 "{dead_letters} deliveries have ended in a dead letter lately; a minute without one ends this"
             ));
         }
         if self.is_outbox_stuck {
-            troubles
+            alerts
                 .push("the outbox has a dead letter, or a message that does not go out".to_owned());
         }
-        troubles.extend(self.fault.clone());
-        troubles
+        alerts.extend(self.fault.clone());
+        alerts
     }
 
     fn servers(&self) -> impl Iterator<Item = &Condition> {
@@ -133,12 +133,12 @@ pub enum Condition {
 
 /// The condition of one server.
 #[derive(Debug, Default)]
-pub(crate) struct Watched(Mutex<Seen>);
+pub(crate) struct ConditionTracker(Mutex<LastResult>);
 
 #[derive(Debug, Default)]
-enum Seen {
+enum LastResult {
     #[default]
-    Nothing,
+    Unknown,
     Up,
     Down {
         since: Instant,
@@ -147,22 +147,22 @@ enum Seen {
     },
 }
 
-impl Watched {
+impl ConditionTracker {
     /// It answered.
-    pub(crate) fn note_up(&self) {
-        *self.lock() = Seen::Up;
+    pub(crate) fn record_up(&self) {
+        *self.lock() = LastResult::Up;
     }
 
     /// It did not answer, or broke off.
-    pub(crate) fn note_down(&self, error: &(dyn Error + 'static)) {
+    pub(crate) fn record_down(&self, error: &(dyn Error + 'static)) {
         let mut seen = self.lock();
         let (since, before) = match &*seen {
-            Seen::Down {
+            LastResult::Down {
                 since, failures, ..
             } => (*since, *failures),
-            Seen::Nothing | Seen::Up => (Instant::now(), 0),
+            LastResult::Unknown | LastResult::Up => (Instant::now(), 0),
         };
-        *seen = Seen::Down {
+        *seen = LastResult::Down {
             since,
             failures: before.saturating_add(1),
             error: FailureText::of_error(error).as_str().to_owned(),
@@ -171,9 +171,9 @@ impl Watched {
 
     pub(super) fn condition(&self) -> Condition {
         match &*self.lock() {
-            Seen::Nothing => Condition::Starting,
-            Seen::Up => Condition::Up,
-            Seen::Down {
+            LastResult::Unknown => Condition::Starting,
+            LastResult::Up => Condition::Up,
+            LastResult::Down {
                 since,
                 failures,
                 error,
@@ -185,7 +185,7 @@ impl Watched {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
+    fn lock(&self) -> MutexGuard<'_, LastResult> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -196,15 +196,15 @@ mod tests {
 
     #[test]
     fn what_is_down_tells_since_when_and_how_often_it_was_tried() {
-        let watched = Watched::default();
+        let watched = ConditionTracker::default();
         assert_eq!(watched.condition(), Condition::Starting);
-        watched.note_down(&std::io::Error::other("first"));
-        watched.note_down(&std::io::Error::other("second"));
+        watched.record_down(&std::io::Error::other("first"));
+        watched.record_down(&std::io::Error::other("second"));
         assert!(matches!(
             watched.condition(),
             Condition::Down { failures: 2, error, .. } if error == "second"
         ));
-        watched.note_up();
+        watched.record_up();
         assert_eq!(watched.condition(), Condition::Up);
     }
 }

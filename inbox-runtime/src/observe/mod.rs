@@ -1,6 +1,6 @@
 //! What the stages report to: counts, health, metrics, traces, the database's clock, and the hook of tests. Knows nothing of the stages.
 
-mod alarm;
+mod alerts;
 mod clock;
 mod counts;
 mod event;
@@ -12,20 +12,20 @@ mod relay;
 mod step;
 mod trace;
 
-pub use alarm::LOG_FILTER;
-pub(crate) use alarm::{TOO_LONG, keep_watch};
+pub use alerts::LOG_FILTER;
+pub(crate) use alerts::{TOO_LONG, log_alerts};
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;
 pub(crate) use event::Event;
-pub(crate) use health::Watched;
+pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
-pub(crate) use metrics::{SourceMeters, show_survey};
+pub(crate) use metrics::{SourceMeters, record_table_stats};
 pub use monitor::Monitor;
-pub(crate) use monitor::SourceWatch;
+pub(crate) use monitor::SourceTracker;
 pub(crate) use refusals::Refusals;
 pub use relay::RelayStatus;
-pub(crate) use relay::RelayWatch;
+pub(crate) use relay::RelayTracker;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
 pub use step::Step;
 pub(crate) use step::StepHook;

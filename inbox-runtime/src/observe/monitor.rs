@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::counts::{Counters, Counts};
-use super::health::{Condition, Health, Watched};
-use super::metrics::{HAS_METRICS, SourceMeters, show_health};
-use super::relay::{RelayStatus, RelayWatch};
+use super::health::{Condition, ConditionTracker, Health};
+use super::metrics::{HAS_METRICS, SourceMeters, record_health};
+use super::relay::{RelayStatus, RelayTracker};
 
 /// For how long a fault is shown. One that lasts is met again sooner.
 const FAULT_SHOWN: Duration = Duration::from_secs(60);
 
 /// An outbox is stuck when a message has been in it for so long.
-const LONGEST_LAG: Duration = Duration::from_secs(60);
+const MAX_OUTBOX_LAG: Duration = Duration::from_secs(60);
 
 type Named<T> = Vec<(String, Arc<T>)>;
 
 /// What is known of one source.
-pub(crate) struct SourceWatch {
-    pub(crate) health: Watched,
+pub(crate) struct SourceTracker {
+    pub(crate) health: ConditionTracker,
     pub(crate) meters: SourceMeters,
 }
 
@@ -49,9 +49,9 @@ struct State {
     consumers: Named<Counters>,
     /// What no handler takes, by its source.
     unrouted: Named<Counters>,
-    database: Watched,
-    sources: Named<SourceWatch>,
-    relay: Option<Arc<RelayWatch>>,
+    database: ConditionTracker,
+    sources: Named<SourceTracker>,
+    relay: Option<Arc<RelayTracker>>,
     fault: Mutex<Option<(Instant, String)>>,
     stop: CancellationToken,
 }
@@ -60,14 +60,14 @@ impl Monitor {
     pub(crate) fn new(
         consumers: Named<Counters>,
         unrouted: Named<Counters>,
-        sources: Named<SourceWatch>,
-        relay: Option<Arc<RelayWatch>>,
+        sources: Named<SourceTracker>,
+        relay: Option<Arc<RelayTracker>>,
         stop: CancellationToken,
     ) -> Self {
         Self(Arc::new(State {
             consumers,
             unrouted,
-            database: Watched::default(),
+            database: ConditionTracker::default(),
             sources,
             relay,
             fault: Mutex::default(),
@@ -96,7 +96,7 @@ impl Monitor {
     /// What the relay has sent, and the size and lag of the outbox; `None`: this inbox has no relay.
     #[must_use]
     pub fn relay(&self) -> Option<RelayStatus> {
-        self.0.relay.as_deref().map(RelayWatch::status)
+        self.0.relay.as_deref().map(RelayTracker::status)
     }
 
     /// Whether the inbox can do its work now.
@@ -121,7 +121,7 @@ impl Monitor {
                 .sum(),
             is_outbox_stuck: self
                 .relay()
-                .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= LONGEST_LAG),
+                .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= MAX_OUTBOX_LAG),
             fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
         }
     }
@@ -136,7 +136,7 @@ impl Monitor {
     }
 
     /// Sets the gauges of the health each second. Never ends, and may be dropped.
-    pub(crate) async fn keep_showing(&self) {
+    pub(crate) async fn update_gauges(&self) {
         if !HAS_METRICS {
             return std::future::pending().await;
         }
@@ -149,7 +149,7 @@ impl Monitor {
             let consumers = self.0.consumers.iter();
             let consumers = consumers
                 .map(|(name, _)| (&**name, stopped.iter().any(|names| names.contains(name))));
-            show_health(
+            record_health(
                 health.database == Condition::Up,
                 health.needs_attention(),
                 consumers,
@@ -158,7 +158,7 @@ impl Monitor {
         }
     }
 
-    pub(crate) fn database(&self) -> &Watched {
+    pub(crate) fn database(&self) -> &ConditionTracker {
         &self.0.database
     }
 

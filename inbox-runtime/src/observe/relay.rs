@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use inbox_core::OutboxSize;
 
-use super::health::{Condition, Watched};
+use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
 
 /// The state of an inbox's [relay](crate::InboxBuilder::relay).
@@ -24,21 +24,21 @@ pub struct RelayStatus {
 }
 
 #[derive(Debug)]
-pub(crate) struct RelayWatch {
+pub(crate) struct RelayTracker {
     meter: Counter,
     sent: AtomicU64,
     failures: AtomicU64,
-    pub(crate) broker: Watched,
+    pub(crate) broker: ConditionTracker,
     size: Mutex<OutboxSize>,
 }
 
-impl RelayWatch {
+impl RelayTracker {
     pub(crate) fn new() -> Self {
         Self {
             meter: sent_messages(),
             sent: AtomicU64::new(0),
             failures: AtomicU64::new(0),
-            broker: Watched::default(),
+            broker: ConditionTracker::default(),
             size: Mutex::default(),
         }
     }

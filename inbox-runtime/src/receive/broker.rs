@@ -9,7 +9,7 @@ use super::demands::SourceChecks;
 use super::prefetch::Prefetch;
 use super::routing;
 use crate::model::{Context, Route};
-use crate::observe::SourceWatch;
+use crate::observe::SourceTracker;
 use crate::wait::backoff;
 
 /// How long a source may take to open, and to stop delivering.
@@ -20,7 +20,7 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) source: Box<dyn Source>,
     pub(crate) route: Route<Db>,
     pub(crate) demands: SourceChecks,
-    pub(crate) watch: Arc<SourceWatch>,
+    pub(crate) watch: Arc<SourceTracker>,
 }
 
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
@@ -39,7 +39,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                     }
                 }
             };
-            self.watch.health.note_down(&error);
+            self.watch.health.record_down(&error);
             tracing::warn!(
                 source = %self.route.source,
                 system = self.route.system,
@@ -66,7 +66,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             }
             let assignment = self.source.open(cx.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
-            self.watch.health.note_up();
+            self.watch.health.record_up();
             Ok((assignment, Arc::new(self.route.with(learned.capabilities))))
         };
         let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;

@@ -6,7 +6,7 @@ use inbox_core::{FailureText, Fate, InboxDatabase, OnDeadLetter, PublishError};
 
 use super::send::Tried;
 use crate::model::{Context, RelayPolicy};
-use crate::observe::{RelayWatch, Step};
+use crate::observe::{RelayTracker, Step};
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);
 const LONGEST_DELAY: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub(super) fn fate((message, answer): &Tried, policy: &RelayPolicy) -> Fate {
 /// Counts and logs.
 pub(super) fn report<Db: InboxDatabase>(
     cx: &Context<Db>,
-    watch: &RelayWatch,
+    watch: &RelayTracker,
     tried: &[Tried],
     fates: &[(i64, Fate)],
 ) {
@@ -68,9 +68,9 @@ pub(super) fn report<Db: InboxDatabase>(
     }
     watch.count(sent, tried.len() - sent);
     match tried.iter().find_map(|(_, answer)| outage(answer)) {
-        Some(error) if sent == 0 => watch.broker.note_down(error),
+        Some(error) if sent == 0 => watch.broker.record_down(error),
         _ if tried.is_empty() => {}
-        _ => watch.broker.note_up(),
+        _ => watch.broker.record_up(),
     }
 }
 

@@ -16,7 +16,7 @@ use super::pace::Pace;
 use super::send::Sender;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
 use crate::model::Context;
-use crate::observe::{Clock, RelayWatch};
+use crate::observe::{Clock, RelayTracker};
 use crate::wait::backoff;
 
 /// How long a round waits for that of another relay before it asks again.
@@ -31,7 +31,7 @@ const POLLS_PER_MEASURE: u32 = 5;
 /// What an inbox relays with.
 pub(crate) struct Relay {
     pub(super) sender: Sender,
-    pub(crate) watch: Arc<RelayWatch>,
+    pub(crate) watch: Arc<RelayTracker>,
     writes: watch::Receiver<()>,
 }
 
@@ -39,7 +39,7 @@ impl Relay {
     pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables) -> Self {
         Self {
             sender: Sender::new(publisher),
-            watch: Arc::new(RelayWatch::new()),
+            watch: Arc::new(RelayTracker::new()),
             writes: application_writes(tables),
         }
     }
@@ -177,7 +177,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         match Db::classify(&error) {
             ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
             ErrorClass::Outage | ErrorClass::Connection => {
-                self.cx.monitor.database().note_down(&error);
+                self.cx.monitor.database().record_down(&error);
                 tracing::warn!(error = text.as_str(), "{what}; trying again");
             }
             _ => self.cx.monitor.report_fault(what, text.as_str()),
@@ -216,7 +216,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         let cx = self.cx;
         let look = rows.look().await?;
         cx.clock.note(look.now);
-        cx.monitor.database().note_up();
+        cx.monitor.database().record_up();
         self.has_pending |= look.has_pending;
         self.has_due |= look.has_due;
         if self.measure_at <= Instant::now() {

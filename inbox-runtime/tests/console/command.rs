@@ -118,7 +118,7 @@ on_each_database! {
 
         scene.running.stop().await;
         let status = asked(url, "status", 1).await;
-        assert!(status["troubles"].to_string().contains("no process runs the consumer `billing`"), "{status}");
+        assert!(status["alerts"].to_string().contains("no process runs the consumer `billing`"), "{status}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -145,7 +145,7 @@ impl Overview {
             .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
     }
 
-    /// What is no trouble, but all that shows of a wrong type, source or queue.
+    /// What is not an alert, but all that shows of a wrong type, source or queue.
     pub(crate) fn hints(&self) -> BTreeSet<String> {
         let reports = || self.running().map(|filed| &filed.report);
         let mut hints = BTreeSet::new();
@@ -154,7 +154,7 @@ impl Overview {
         };
         let quiet = Vec::from_iter(self.consumers.iter().filter(is_quiet));
         // A source that is down or paused is reason enough.
-        if !quiet.is_empty() && reports().all(|report| report.troubles.is_empty()) {
+        if !quiet.is_empty() && reports().all(|report| report.alerts.is_empty()) {
             hints.insert(format!(
                 "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
                 list(quiet.iter().map(|(name, _)| name.as_str()))
@@ -169,20 +169,20 @@ impl Overview {
     }
 
     /// Why somebody must look, one sentence each.
-    pub(crate) fn troubles(&self) -> Vec<String> {
-        let mut troubles = Vec::new();
+    pub(crate) fn alerts(&self) -> Vec<String> {
+        let mut alerts = Vec::new();
         for Filed { report, .. } in self.running() {
-            troubles.extend(
+            alerts.extend(
                 report
-                    .troubles
+                    .alerts
                     .iter()
-                    .map(|trouble| format!("{}: {trouble}", report.process)),
+                    .map(|alert| format!("{}: {alert}", report.process)),
             );
         }
         let is_orphan =
             |(name, consumer): &(&String, &Consumer)| !name.is_empty() && consumer.running == 0;
         let orphans = self.consumers.iter().filter(is_orphan);
-        troubles.extend(
+        alerts.extend(
             orphans.map(|(name, _)| format!("no process runs the consumer `{name}` any more; if that is meant, this ends after an hour")),
         );
         let (unfinished, retentions) = (&self.survey.unfinished, &self.survey.retentions);
@@ -217,12 +217,12 @@ impl Overview {
                 "the purge is more than an hour behind, so the tables grow",
             ),
         ];
-        troubles.extend(
+        alerts.extend(
             others
                 .into_iter()
                 .filter(|(is_so, _)| *is_so)
                 .map(|(_, text)| text.to_owned()),
         );
-        troubles
+        alerts
     }
 }

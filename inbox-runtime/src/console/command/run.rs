@@ -268,15 +268,15 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 
     async fn status(&mut self) -> Answer {
         let (overview, screen) = (self.operator.overview().await?, &mut *self.screen);
-        let (troubles, unfinished) = (overview.troubles(), &overview.survey.unfinished);
-        screen.say(if troubles.is_empty() {
+        let (alerts, unfinished) = (overview.alerts(), &overview.survey.unfinished);
+        screen.say(if alerts.is_empty() {
             "Nothing needs attention."
         } else {
             "Needs attention"
         });
-        troubles
+        alerts
             .iter()
-            .for_each(|trouble| screen.say(&format!(" - {}", readable::line(trouble))));
+            .for_each(|alert| screen.say(&format!(" - {}", readable::line(alert))));
         for hint in overview.hints() {
             screen.say(&readable::line(&hint));
         }
@@ -297,8 +297,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 screen.say(&format!("Look closer with `inbox {command} list`."));
             }
         }
-        let is_well = troubles.is_empty();
-        screen.value("troubles", troubles);
+        let is_well = alerts.is_empty();
+        screen.value("alerts", alerts);
         Ok(is_well)
     }
 

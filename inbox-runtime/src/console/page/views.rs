@@ -58,7 +58,7 @@ pub(super) async fn show<Db: InboxDatabase>(
 
 async fn overview<Db: InboxDatabase>(operator: &Operator<Db>) -> View {
     let overview = operator.overview().await?;
-    let (troubles, consumers) = (overview.troubles(), sheets::consumers(&overview));
+    let (alerts, consumers) = (overview.alerts(), sheets::consumers(&overview));
     let (unfinished, charts) = (
         sheets::unfinished(&overview.survey.unfinished),
         Vec::from_iter(overview.consumers.values()),
@@ -72,12 +72,12 @@ async fn overview<Db: InboxDatabase>(operator: &Operator<Db>) -> View {
         matches!(value, Cell::Count(1..)) && (column.contains("dead") || column.contains("stopped"))
     };
     let content = html! {
-        @if troubles.is_empty() {
+        @if alerts.is_empty() {
             h1.banner.good { "Nothing needs attention" }
         } @else {
             div.banner.bad {
                 h1 { "Needs attention" }
-                ul { @for trouble in &troubles { li { (line(trouble)) } } }
+                ul { @for alert in &alerts { li { (line(alert)) } } }
             }
         }
         @for hint in overview.hints() {

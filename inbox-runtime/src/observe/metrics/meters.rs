@@ -114,7 +114,7 @@ pub(crate) fn sent_messages() -> Counter {
     counter(m::SENT, &[("messaging.operation.name", "send")])
 }
 
-pub(crate) fn show_health<'a>(
+pub(crate) fn record_health<'a>(
     is_database_up: bool,
     needs_attention: bool,
     are_stopped: impl Iterator<Item = (&'a str, bool)>,
@@ -127,7 +127,7 @@ pub(crate) fn show_health<'a>(
 }
 
 /// Each table comes with its purge lag.
-pub(crate) fn show_survey<'a>(
+pub(crate) fn record_table_stats<'a>(
     unfinished: &Unfinished,
     tables: impl Iterator<Item = (&'a TableSize, Duration)>,
 ) {

@@ -8,5 +8,5 @@ mod meters;
 
 pub(crate) use instruments::Counter;
 pub(crate) use meters::{
-    HAS_METRICS, Meters, SourceMeters, sent_messages, show_health, show_survey,
+    HAS_METRICS, Meters, SourceMeters, record_health, record_table_stats, sent_messages,
 };

@@ -139,8 +139,8 @@ impl<'cx, Db: InboxDatabase> Worker<'cx, Db> {
         self.release_at = release_at(&self.cx.pool);
         let database = self.cx.monitor.database();
         match &opened {
-            Ok(_) => database.note_up(),
-            Err(error) => database.note_down(error),
+            Ok(_) => database.record_up(),
+            Err(error) => database.record_down(error),
         }
         opened.map_err(|error| infrastructure(what, &error))
     }

@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> Poller<Db> {
             let pause = match polled {
                 Ok(next) => {
                     failures = 0;
-                    cx.monitor.database().note_up();
+                    cx.monitor.database().record_up();
                     next.min(cx.settings.poll_interval)
                 }
                 // SQLite's one writer is busy.
@@ -55,7 +55,7 @@ impl<Db: InboxDatabase> Poller<Db> {
                 }
                 Err(error) => {
                     failures = failures.saturating_add(1);
-                    cx.monitor.database().note_down(&error);
+                    cx.monitor.database().record_down(&error);
                     tracing::warn!(
                         failures,
                         error = &error as &dyn std::error::Error,

@@ -18,28 +18,28 @@ use super::monitor::Monitor;
 pub const LOG_FILTER: &str =
     "info,sqlx=warn,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
 
-/// From when on a trouble is an error. A restart of a server is over sooner, and so is the health's memory of one fault.
+/// From when on a alert is an error. A restart of a server is over sooner, and so is the health's memory of one fault.
 pub(crate) const TOO_LONG: Duration = Duration::from_mins(2);
 
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPEAT: Duration = Duration::from_mins(1);
 
 /// Logs an error each minute while the inbox has needed attention for [`TOO_LONG`]. Never ends, and may be dropped.
-pub(crate) async fn keep_watch(monitor: Monitor) {
+pub(crate) async fn log_alerts(monitor: Monitor) {
     loop {
         let fine_at = Instant::now();
         let mut has_told = false;
-        sleep(LOOK).await;
-        while let troubles @ [_, ..] = &*monitor.health().troubles() {
+        sleep(CHECK_INTERVAL).await;
+        while let alerts @ [_, ..] = &*monitor.health().alerts() {
             if fine_at.elapsed() >= TOO_LONG {
                 has_told = true;
                 tracing::error!(
                     minutes = fine_at.elapsed().as_secs() / 60,
                     "the inbox needs attention: {}",
-                    troubles.join("; ")
+                    alerts.join("; ")
                 );
             }
-            sleep(if has_told { REPEAT } else { LOOK }).await;
+            sleep(if has_told { REPEAT } else { CHECK_INTERVAL }).await;
         }
         if has_told {
             tracing::info!("the inbox needs no more attention");
@@ -66,14 +66,14 @@ mod tests {
         let monitor = Monitor::new(none(), none(), Vec::new(), None, CancellationToken::new());
         let outages = async {
             for seconds in [95, 210] {
-                monitor.database().note_down(&io::Error::other("refused"));
+                monitor.database().record_down(&io::Error::other("refused"));
                 sleep(Duration::from_secs(seconds)).await;
-                monitor.database().note_up();
+                monitor.database().record_up();
                 sleep(2 * REPEAT).await;
             }
         };
         tokio::select! {
-            () = keep_watch(monitor.clone()) => {}
+            () = log_alerts(monitor.clone()) => {}
             () = outages => {}
         }
         drop(logging);
