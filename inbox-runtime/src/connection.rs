@@ -1,11 +1,12 @@
 //! Two rules for every use of a database connection: it has a time limit, and what is left half done is closed.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 pub(crate) use inbox_core::ClosedUnlessDone;
-use inbox_core::InboxDatabase;
+use inbox_core::{InboxDatabase, Layout, Session};
 use sqlx::{Connection as _, Database, Pool};
 use sqlx_core::transaction::TransactionManager as _;
 
@@ -75,6 +76,39 @@ impl<Db: InboxDatabase> Checkout<Db> {
         }
         self.conn.done();
         Ok(())
+    }
+}
+
+/// Returns the session in `kept`, or opens a new one.
+pub(crate) async fn reuse_or_open<Db: InboxDatabase>(
+    kept: &mut Option<Session<Db>>,
+    pool: &Pool<Db>,
+    layout: &Arc<Layout<Db>>,
+) -> sqlx::Result<Session<Db>> {
+    if let Some(session) = kept.take() {
+        return Ok(session);
+    }
+    let opening = Session::open(pool, Arc::clone(layout));
+    limited(
+        STATEMENT_LIMIT,
+        "taking a connection from the pool",
+        opening,
+    )
+    .await
+}
+
+/// Rolls back and returns the session. If the rollback fails, closes the session, which has the same effect.
+pub(crate) async fn rolled_back<Db: InboxDatabase>(
+    mut session: Session<Db>,
+) -> Option<Session<Db>> {
+    let result = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+    result.is_ok().then_some(session)
+}
+
+/// Returns a session's connection to the pool.
+pub(crate) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
+    if let Some(session) = session {
+        let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
     }
 }
 

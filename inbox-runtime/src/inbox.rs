@@ -9,12 +9,12 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::OperatorError;
-use crate::admin::stored::{Progress, Rehearsal};
+use crate::admin::stored::{DryRunReport, Progress};
+use crate::admin::{OperatorError, dry_run};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};
-use crate::process::{nack, rehearse, run_store, run_worker};
+use crate::process::{nack, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
 use crate::relay::Relay;
 
@@ -52,33 +52,33 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// Calls this inbox's handlers with the selected stored messages that are done, one at a time, and rolls back each
     /// time. `progress` is called after each message. Nothing is consumed, counted or marked.
     ///
-    /// **What a handler does outside its transaction is not rolled back**: see [rehearsal](crate::stored#rehearsal).
+    /// **What a handler does outside its transaction is not rolled back**: see [dry run](crate::stored#dry-run).
     ///
     /// # Errors
     ///
     /// A database error outside the handler. A message that would fail is no error: the report has it.
-    pub async fn rehearse(
+    pub async fn dry_run(
         &self,
         selection: &Selection,
         progress: impl FnMut(Progress) + Send,
-    ) -> Result<Rehearsal, OperatorError> {
+    ) -> Result<DryRunReport, OperatorError> {
         let scan = Scan::new(selection, Ended::Done);
-        rehearse(&self.cx, &self.any_source.handlers, scan, progress).await
+        dry_run(&self.cx, &self.any_source.handlers, scan, progress).await
     }
 
-    /// Like [`rehearse`](Self::rehearse), with the selected stored messages that were given up, whether or not they stop
+    /// Like [`dry_run`](Self::dry_run), with the selected stored messages that were given up, whether or not they stop
     /// their aggregates: what a replay of their dead letters would come to.
     ///
     /// # Errors
     ///
-    /// As for [`rehearse`](Self::rehearse).
-    pub async fn rehearse_dead(
+    /// As for [`dry_run`](Self::dry_run).
+    pub async fn dry_run_dead(
         &self,
         selection: &Selection,
         progress: impl FnMut(Progress) + Send,
-    ) -> Result<Rehearsal, OperatorError> {
+    ) -> Result<DryRunReport, OperatorError> {
         let scan = Scan::new(selection, Ended::Dead);
-        rehearse(&self.cx, &self.any_source.handlers, scan, progress).await
+        dry_run(&self.cx, &self.any_source.handlers, scan, progress).await
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running

@@ -130,17 +130,12 @@ async fn dead_head(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result
 }
 
 async fn replay(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<(), BoxError> {
-    println!(
-        "\nThursday: Germany's rate is 19 %, not 16. A rehearsal runs a fix and rolls it back."
-    );
+    println!("\nThursday: Germany's rate is 19 %, not 16. A dry run runs a fix and rolls it back.");
     let orders = Selection::new().consumer("invoices");
     let inbox = release(&books.pool, HASTY_FIX).build().await?;
-    println!("The first fix: {}", inbox.rehearse(&orders, |_| {}).await?);
+    println!("The first fix: {}", inbox.dry_run(&orders, |_| {}).await?);
     let inbox = release(&books.pool, RIGHT).build().await?;
-    println!(
-        "The second fix: {}.",
-        inbox.rehearse(&orders, |_| {}).await?
-    );
+    println!("The second fix: {}.", inbox.dry_run(&orders, |_| {}).await?);
 
     let request = ReplayRequest {
         id: "tax-19",

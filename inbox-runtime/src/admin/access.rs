@@ -11,7 +11,9 @@ use inbox_core::{
 use sqlx::Pool;
 
 use super::error::{OperatorError, Subject};
-use crate::connection::{Checkout, ClosedUnlessDone, STATEMENT_LIMIT, read};
+use crate::connection::{
+    Checkout, ClosedUnlessDone, STATEMENT_LIMIT, read, release, reuse_or_open, rolled_back,
+};
 use crate::model::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
@@ -171,7 +173,7 @@ impl<Db: InboxDatabase> Access<Db> {
     ) -> Result<T, OperatorError> {
         let mut source = None;
         for _ in 0..TRIES {
-            let mut session = self.session(kept).await?;
+            let mut session = reuse_or_open(kept, &self.pool, &self.layout).await?;
             let result = transaction(&mut session, &self.statements()).await;
             *kept = rolled_back(session).await;
             source = match result {
@@ -185,23 +187,6 @@ impl<Db: InboxDatabase> Access<Db> {
             };
         }
         Err(subject.busy(source))
-    }
-
-    /// The session that was kept, or a new one.
-    pub(crate) async fn session(
-        &self,
-        kept: &mut Option<Session<Db>>,
-    ) -> Result<Session<Db>, OperatorError> {
-        if let Some(session) = kept.take() {
-            return Ok(session);
-        }
-        let opening = Session::open(&self.pool, Arc::clone(&self.layout));
-        limited(
-            STATEMENT_LIMIT,
-            "taking a connection from the pool",
-            opening,
-        )
-        .await
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> Result<(), OperatorError> {
@@ -218,20 +203,6 @@ pub(super) async fn commit<Db: InboxDatabase>(
         Err(OperatorError::Database(error)) if Db::is_known_rollback(&error) => Err(error.into()),
         Err(OperatorError::Database(error)) => Err(subject.unconfirmed(Some(error))),
         Err(_) => Err(subject.unconfirmed(None)),
-    }
-}
-
-/// A session that cannot roll back is closed, which has the same effect.
-pub(crate) async fn rolled_back<Db: InboxDatabase>(
-    mut session: Session<Db>,
-) -> Option<Session<Db>> {
-    let answer = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
-    answer.is_ok().then_some(session)
-}
-
-pub(crate) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
-    if let Some(session) = session {
-        let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
     }
 }
 

@@ -4,8 +4,9 @@ use inbox_core::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Ses
 
 use super::change::log;
 use super::store::DeadLetters;
-use crate::admin::access::{check_name, commit, release};
+use crate::admin::access::{check_name, commit};
 use crate::admin::error::{OperatorError, Subject};
+use crate::connection::release;
 
 /// The result of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

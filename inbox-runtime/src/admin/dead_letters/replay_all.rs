@@ -4,8 +4,9 @@ use inbox_core::{DeadLetterOrder, DeadLetterQuery, InboxDatabase};
 
 use super::replay::{Force, Replay};
 use super::store::DeadLetters;
-use crate::admin::access::{check_name, release};
+use crate::admin::access::check_name;
 use crate::admin::error::OperatorError;
+use crate::connection::release;
 
 /// The running totals of [`DeadLetters::replay_all`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -43,7 +43,7 @@
 //! // 300 messages would be replayed
 //! println!("{}", stored.dry_run(&selection).await?);
 //! // 297 of 300 would succeed, these 3 would not: ..
-//! println!("{}", inbox.rehearse(&selection, |_| {}).await?);
+//! println!("{}", inbox.dry_run(&selection, |_| {}).await?);
 //!
 //! let request = ReplayRequest { id: "ticket-4711", by: "ada", why: "the VAT was wrong" };
 //! let replayed = stored.replay(&selection, request, |progress| println!("{progress}")).await?;
@@ -61,10 +61,10 @@
 //!   work, or came during a long replay. So a handler that overwrites compares a version, or the workers rest meanwhile.
 //! - The table `inbox_replays` says who replayed what, when, why, and how many. Nothing removes its rows.
 //!
-//! # Rehearsal
+//! # Dry run
 //!
-//! [`Inbox::rehearse`](crate::Inbox::rehearse) calls the registered handler with each selected message and rolls back;
-//! [`rehearse_dead`](crate::Inbox::rehearse_dead) does so with those that were stored and then given up.
+//! [`Inbox::dry_run`](crate::Inbox::dry_run) calls the registered handler with each selected message and rolls back;
+//! [`dry_run_dead`](crate::Inbox::dry_run_dead) does so with those that were stored and then given up.
 //!
 //! **Rehearse only a handler whose whole effect is in its transaction.** A mail is sent, a service is called, and what is
 //! written through another connection stays.
@@ -77,13 +77,12 @@
 //!   transaction can still write afterwards, as it can in a real run.
 
 mod progress;
-mod rehearsal;
 mod replay;
 mod stopped;
 mod store;
 
+pub use super::dry_run::{DryRunFailure, DryRunReport};
 pub use progress::Progress;
-pub use rehearsal::{Rehearsal, RehearsalFailure};
 pub use replay::{DryRun, Replayed};
 pub use stopped::StoppedPage;
 pub use store::StoredMessages;

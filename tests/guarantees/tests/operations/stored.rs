@@ -1,4 +1,4 @@
-//! What an operator can do with stored messages: resume, skip, replay, rehearse, and say how long they are kept.
+//! What an operator can do with stored messages: resume, skip, replay, dry-run, and say how long they are kept.
 
 use std::time::{Duration, SystemTime};
 
@@ -300,7 +300,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_rehearsal_finds_what_would_fail_and_changes_nothing() {
+    async fn a_dry_run_finds_what_would_fail_and_changes_nothing() {
         let sandbox = Db::fresh(8).await;
         let write = || swallow("UPDATE accounts SET balance = 7");
         let mut cases = vec![
@@ -328,14 +328,14 @@ on_each_database! {
         let script = cases.iter().fold(Script::default(), |script, case| script.always(case.0, case.1.clone()));
         let inbox = Inbox::builder(sandbox.pool.clone()).register(charge::handler()).state(script).build().await.unwrap();
 
-        let report = inbox.rehearse(&Selection::new(), |_| {}).await.unwrap();
+        let report = inbox.dry_run(&Selection::new(), |_| {}).await.unwrap();
         let (failed, first) = (cases.len(), r#""fails" of `billing`, because no\u{1b}[2J"#);
         let begins = format!("40 of {} would succeed, these {failed} would not:\n  {first}\n", 40 + failed);
         assert!(report.to_string().starts_with(&begins), "{report}");
         for (found, (id, _, says)) in report.failures.iter().zip(cases) {
             assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
         }
-        let dead = tokio::spawn(async move { inbox.rehearse_dead(&Selection::new(), |_| {}).await });
+        let dead = tokio::spawn(async move { inbox.dry_run_dead(&Selection::new(), |_| {}).await });
         assert_eq!(dead.await.unwrap().unwrap().to_string(), "1 of 1 would succeed");
         assert_eq!((sandbox.ledger_total().await, sandbox.balance("acc-1").await), (0, 0));
         assert_eq!(sandbox.claims_total().await, claims);
@@ -349,11 +349,11 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_rehearsal_goes_on_after_a_time_out() {
+    async fn a_dry_run_goes_on_after_a_time_out() {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["a", "b"]).await;
         let inbox = Inbox::builder(sandbox.pool.clone()).register(hang::handler()).build().await.unwrap();
-        let report = inbox.rehearse(&Selection::new(), |_| {}).await.unwrap();
+        let report = inbox.dry_run(&Selection::new(), |_| {}).await.unwrap();
         assert_eq!(report.to_string().matches("did not finish within 50ms").count(), 2, "{report}");
         assert_eq!(sandbox.ledger_total().await, 0);
     }
@@ -385,7 +385,7 @@ on_each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rehearsal_and_replay_work_behind_a_transaction_pooler() {
+async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
     let sandbox = Postgres::fresh(2).await;
     done(&sandbox, ["commits", "good"]).await;
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
@@ -396,7 +396,7 @@ async fn rehearsal_and_replay_work_behind_a_transaction_pooler() {
         .register(postgres::charge::handler())
         .state(Script::default().once("commits", [run("COMMIT")]));
     let (inbox, all) = (inbox.build().await.unwrap(), Selection::new());
-    let report = inbox.rehearse(&all, |_| {}).await.unwrap();
+    let report = inbox.dry_run(&all, |_| {}).await.unwrap();
     assert_eq!(
         (report.succeeded, sandbox.ledger_total().await),
         (1, 0),

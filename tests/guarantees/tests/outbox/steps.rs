@@ -373,7 +373,7 @@ async fn stored(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_rehearsal_makes_none() {
+async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_dry_run_makes_none() {
     let (scene, card) = with_card::<Sqlite>().await;
     let hold = card.hold();
     let running = start(inbox(&scene, &card, stored::handler())).await;
@@ -395,12 +395,12 @@ async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_rehearsal_ma
         .await
         .unwrap();
     let report = repaired
-        .rehearse(&Selection::new().consumer("billing"), |_| {})
+        .dry_run(&Selection::new().consumer("billing"), |_| {})
         .await
         .unwrap()
         .to_string();
     assert!(
-        report.contains("1 of 2") && report.contains("a rehearsal makes no call"),
+        report.contains("1 of 2") && report.contains("a dry run makes no call"),
         "{report}"
     );
     assert_eq!((card.calls(), scene.count("inbox_outbox").await), (2, 2));

@@ -1,66 +1,44 @@
-//! A rehearsal: claim, handle and fence as on the way of every message, and a rollback in place of the commit.
+//! A dry run: claims, handles and fences like a real delivery, then rolls back.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::{
     Claim, ClaimKey, Claims, Envelope, FailureText, InboxDatabase, Incoming, MessageId, RowKey,
-    Scan, Session, StoredContent,
+    Session, StoredContent,
 };
 
 use super::steps::{Fence, call};
 use super::worker::{Asked, Begun, Failure, Unhandled};
-use crate::admin::stored::{Progress, Rehearsal};
-use crate::admin::{Access, OperatorError, release, rolled_back};
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, limited, reuse_or_open, rolled_back};
 use crate::model::{Context, Registered, handler_of_row};
 
-/// How many messages are in memory at a time.
-const AT_ONCE: usize = 32;
-
-pub(crate) async fn rehearse<Db: InboxDatabase>(
+/// Runs the handler of one stored message and rolls back. The inner error says why the message would fail.
+///
+/// Uses the session in `kept` or opens one, and leaves it there if it can be used again.
+pub(crate) async fn dry_run<Db: InboxDatabase>(
     cx: &Context<Db>,
     handlers: &[Arc<Registered<Db>>],
-    mut scan: Scan<'_>,
-    mut progress: impl FnMut(Progress) + Send,
-) -> Result<Rehearsal, OperatorError> {
-    let access = Access::of(cx);
-    let total = access.measure(&mut scan).await?;
-    let mut report = Rehearsal::default();
-    loop {
-        let batch = access.next_rows(&scan, AT_ONCE).await?;
-        let Some(last) = batch.last() else {
-            return Ok(report);
-        };
-        scan.continue_after(last);
-        let mut kept = None;
-        for (row, content) in access
-            .read_rows(|rows, _| Box::pin(rows.contents(&batch)))
-            .await?
-        {
-            let result = match identify(handlers, &row, &content) {
-                Err(text) => Err(text),
-                Ok((handler, id, envelope)) => {
-                    let message = Incoming::new(
-                        envelope,
-                        &id,
-                        &handler.consumer,
-                        &content.source,
-                        1,
-                        &cx.state,
-                    );
-                    let session = access.session(&mut kept).await?;
-                    let result;
-                    (kept, result) = transact(cx, handler, session, message).await?;
-                    result.map_err(|failure| failure.text)
-                }
-            };
-            report.note(row, result);
-            let done = report.tried;
-            progress(Progress { done, total });
-        }
-        release(kept).await;
-    }
+    kept: &mut Option<Session<Db>>,
+    row: &RowKey,
+    content: &StoredContent,
+) -> sqlx::Result<Result<(), FailureText>> {
+    let (handler, id, envelope) = match identify(handlers, row, content) {
+        Ok(identified) => identified,
+        Err(text) => return Ok(Err(text)),
+    };
+    let message = Incoming::new(
+        envelope,
+        &id,
+        &handler.consumer,
+        &content.source,
+        1,
+        &cx.state,
+    );
+    let session = reuse_or_open(kept, &cx.pool, &cx.layout).await?;
+    let result;
+    (*kept, result) = transact(cx, handler, session, message).await?;
+    Ok(result.map_err(|failure| failure.text))
 }
 
 fn identify<'a, Db: InboxDatabase>(
@@ -91,7 +69,7 @@ async fn transact<Db: InboxDatabase>(
     // The fence needs a claim. A made-up one leaves that of the message alone, and keeps no worker waiting.
     let key = ClaimKey {
         consumer: handler.consumer.as_str(),
-        message_id: &format!("rehearsal:{:032x}", fastrand::u128(..)),
+        message_id: &format!("dry-run:{:032x}", fastrand::u128(..)),
     };
     let nothing = Envelope::default();
     let claims = Claims {
@@ -153,7 +131,7 @@ async fn recall_steps<Db: InboxDatabase>(
         .await?
         {
             None => begun.fail(format!(
-                "the step {step:?} has no answer yet, and a rehearsal makes no call"
+                "the step {step:?} has no answer yet, and a dry run makes no call"
             )),
             remembered => _ = reply.send(remembered),
         }

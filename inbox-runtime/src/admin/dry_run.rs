@@ -1,0 +1,126 @@
+//! Runs handlers on stored messages without committing, and reports which messages would fail.
+
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use inbox_core::{FailureText, InboxDatabase, RowKey, Scan};
+
+use super::stored::Progress;
+use super::{Access, OperatorError};
+use crate::connection::release;
+use crate::model::{Context, Registered};
+use crate::process;
+
+/// How many messages are in memory at a time.
+const BATCH_SIZE: usize = 32;
+
+/// How many failures a report keeps.
+const MAX_FAILURES: usize = 1000;
+
+/// How many failures a report displays.
+const MAX_DISPLAYED: usize = 20;
+
+/// The result of [`Inbox::dry_run`](crate::Inbox::dry_run). `Display` shows the totals and the first 20 failures:
+///
+/// ```text
+/// 298 of 300 would succeed, these 2 would not:
+///   "m-17" of `billing`, because the account is closed
+///   "m-80" of `billing`, because the handler did not finish within 30s
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct DryRunReport {
+    /// How many messages were run.
+    pub tried: u64,
+    /// How many of them would succeed.
+    pub succeeded: u64,
+    /// The first 1,000 failures, in the order in which the messages were received.
+    pub failures: Vec<DryRunFailure>,
+}
+
+/// A message that would not succeed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DryRunFailure {
+    /// The consumer that the message is stored for.
+    pub consumer: String,
+    /// The message id.
+    pub message_id: String,
+    /// The error text, as it would appear in a dead letter.
+    pub failure: String,
+}
+
+pub(crate) async fn dry_run<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handlers: &[Arc<Registered<Db>>],
+    mut scan: Scan<'_>,
+    mut progress: impl FnMut(Progress) + Send,
+) -> Result<DryRunReport, OperatorError> {
+    let access = Access::of(cx);
+    let total = access.measure(&mut scan).await?;
+    let mut report = DryRunReport::default();
+    loop {
+        let batch = access.next_rows(&scan, BATCH_SIZE).await?;
+        let Some(last) = batch.last() else {
+            return Ok(report);
+        };
+        scan.continue_after(last);
+        let reading = access.read_rows(|rows, _| Box::pin(rows.contents(&batch)));
+        let mut session = None;
+        for (row, content) in reading.await? {
+            let result = process::dry_run(cx, handlers, &mut session, &row, &content).await?;
+            report.add(row, result);
+            let done = report.tried;
+            progress(Progress { done, total });
+        }
+        release(session).await;
+    }
+}
+
+impl DryRunReport {
+    fn add(&mut self, row: RowKey, result: Result<(), FailureText>) {
+        self.tried += 1;
+        match result {
+            Ok(()) => self.succeeded += 1,
+            Err(_) if self.failures.len() == MAX_FAILURES => {}
+            Err(text) => self.failures.push(DryRunFailure {
+                consumer: row.consumer,
+                message_id: row.message_id,
+                failure: text.as_str().to_owned(),
+            }),
+        }
+    }
+}
+
+impl fmt::Display for DryRunReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} would succeed", self.succeeded, self.tried)?;
+        let failed = self.tried.saturating_sub(self.succeeded);
+        match failed {
+            0 => {}
+            1 => f.write_str(", this one would not:")?,
+            _ => write!(f, ", these {failed} would not:")?,
+        }
+        for failure in self.failures.iter().take(MAX_DISPLAYED) {
+            write!(f, "\n  {failure}")?;
+        }
+        match failed.saturating_sub(MAX_DISPLAYED as u64) {
+            0 => Ok(()),
+            more => write!(f, "\n  and {more} more"),
+        }
+    }
+}
+
+/// Writes one line. Control characters are escaped, because an error may quote the message.
+impl fmt::Display for DryRunFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} of `{}`, because ", self.message_id, self.consumer)?;
+        self.failure.chars().try_for_each(|character| {
+            if character.is_control() {
+                write!(f, "{}", character.escape_default())
+            } else {
+                f.write_char(character)
+            }
+        })
+    }
+}
