@@ -159,7 +159,7 @@ impl Error for Marked {
 }
 
 /// The error and everything in its `source()` chain, outermost first.
-pub(crate) fn chain<'a>(
+pub fn chain<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     let mut next = Some(error);
@@ -205,7 +205,7 @@ macro_rules! debug_in_words {
     ($error:ty) => {
         impl ::std::fmt::Debug for $error {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
-                f.write_str(&$crate::with_causes(self))
+                f.write_str(&$crate::__private::with_causes(self))
             }
         }
     };

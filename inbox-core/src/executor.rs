@@ -3,11 +3,11 @@
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, future, stream};
-use sqlx::{Database, Either, Execute, Executor, SqlStr};
+use sqlx::{Either, Execute, Executor, SqlStr};
 use sqlx_core::describe::Describe;
 use sqlx_core::error::BoxDynError;
 
-use crate::db::InboxDatabase;
+use crate::database::Database;
 use crate::tx::{DirtyFlag, Tx};
 
 /// A handler's query, whose text can be seen only at the moment when the driver takes it.
@@ -16,7 +16,7 @@ struct Watched<'f, Query> {
     dirty: &'f mut DirtyFlag,
 }
 
-impl<'q, Db: InboxDatabase, Query: Execute<'q, Db>> Execute<'_, Db> for Watched<'_, Query> {
+impl<'q, Db: Database, Query: Execute<'q, Db>> Execute<'_, Db> for Watched<'_, Query> {
     fn sql(self) -> SqlStr {
         let text = self.query.sql();
         self.dirty.watch::<Db>(text.as_str());
@@ -47,7 +47,9 @@ macro_rules! executor_for_tx {
                 query: E,
             ) -> BoxStream<
                 'e,
-                sqlx::Result<Either<<$db as Database>::QueryResult, <$db as Database>::Row>>,
+                sqlx::Result<
+                    Either<<$db as sqlx::Database>::QueryResult, <$db as sqlx::Database>::Row>,
+                >,
             >
             where
                 'c: 'e,
@@ -65,7 +67,7 @@ macro_rules! executor_for_tx {
             fn fetch_optional<'e, 'q: 'e, E>(
                 self,
                 query: E,
-            ) -> BoxFuture<'e, sqlx::Result<Option<<$db as Database>::Row>>>
+            ) -> BoxFuture<'e, sqlx::Result<Option<<$db as sqlx::Database>::Row>>>
             where
                 'c: 'e,
                 E: 'q + Execute<'q, $db>,
@@ -81,8 +83,8 @@ macro_rules! executor_for_tx {
             fn prepare_with<'e>(
                 self,
                 sql: SqlStr,
-                parameters: &'e [<$db as Database>::TypeInfo],
-            ) -> BoxFuture<'e, sqlx::Result<<$db as Database>::Statement>>
+                parameters: &'e [<$db as sqlx::Database>::TypeInfo],
+            ) -> BoxFuture<'e, sqlx::Result<<$db as sqlx::Database>::Statement>>
             where
                 'c: 'e,
             {

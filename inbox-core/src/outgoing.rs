@@ -1,12 +1,12 @@
 //! What a transaction knows for the messages that it publishes: where they are written, and what has caused them.
 
+use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::Publisher;
-use crate::db::Dialect;
-use crate::db::outbox::write::OutboxName;
+use crate::database::Database;
 use crate::message::{Envelope, Headers, MAX_ID_BYTES, MessageId};
-use crate::tables::Tables;
+use crate::tables::{Tables, as_configured};
 
 /// The header with the id of the message whose handler published this one.
 pub const CAUSATION_ID: &str = "causation-id";
@@ -14,18 +14,32 @@ pub const CAUSATION_ID: &str = "causation-id";
 /// The headers of W3C Trace Context.
 const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
-/// An outbox, and what is known of the way from there.
+/// The name of an outbox table.
+#[derive(Debug, Clone)]
+pub struct OutboxName {
+    /// Quoted, with its schema if that is known.
+    pub quoted: String,
+    /// Without quotes or schema.
+    pub plain: String,
+}
+
+/// The outbox that a transaction publishes to, and the checks that apply to its messages.
 #[derive(Clone)]
-pub(crate) struct Target {
-    pub(crate) outbox: OutboxName,
-    /// That of the relay in this process.
-    pub(crate) publisher: Option<Arc<dyn Publisher>>,
-    pub(crate) notifies: bool,
-    pub(crate) largest_payload: u64,
+pub struct Target {
+    /// The table.
+    pub outbox: OutboxName,
+    /// The publisher of the relay in this process, which validates each message.
+    pub publisher: Option<Arc<dyn Publisher>>,
+    /// Whether an insert notifies the relays of other processes.
+    pub notifies: bool,
+    /// The largest payload that the database accepts, in bytes.
+    pub largest_payload: u64,
 }
 
 impl Target {
-    pub(crate) const fn new(outbox: OutboxName) -> Self {
+    /// Creates a target without checks or notifications.
+    #[must_use]
+    pub const fn new(outbox: OutboxName) -> Self {
         Self {
             outbox,
             publisher: None,
@@ -34,8 +48,17 @@ impl Target {
         }
     }
 
-    pub(crate) fn of<Db: Dialect>(tables: &Tables) -> Self {
-        Self::new(OutboxName::configured::<Db>(tables))
+    pub(crate) fn of<Db: Database>(tables: &Tables) -> Self {
+        Self::new(OutboxName {
+            quoted: as_configured::<Db>(tables, tables.outbox_name()),
+            plain: tables.outbox_name().to_owned(),
+        })
+    }
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Target").field(&self.outbox).finish()
     }
 }
 

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::broker::PublishError;
-use crate::db::InboxDatabase;
-use crate::db::outbox::write::{NewRow, insert};
+use crate::database::Database;
+use crate::database::outbox::insert;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId};
 use crate::outgoing::Target;
@@ -25,7 +25,7 @@ use crate::tx::Tx;
 pub const MAX_DESTINATION_BYTES: usize = 1000;
 const LONGEST_DELAY: Duration = Duration::from_hours(36_525 * 24);
 
-impl<Db: InboxDatabase> Tx<Db> {
+impl<Db: Database> Tx<Db> {
     /// Publishes `message` as JSON if this transaction commits. What a destination is, says the relay's publisher.
     ///
     /// ```no_run
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Tx<Db> {
 /// tx.commit().await?;
 /// # Ok(()) }
 /// ```
-pub trait Publish<Db: InboxDatabase> {
+pub trait Publish<Db: Database> {
     /// Publishes `message` as JSON if this transaction commits.
     fn publish(
         &mut self,
@@ -91,7 +91,7 @@ pub trait Publish<Db: InboxDatabase> {
     ) -> Publishing<'_, Db>;
 }
 
-impl<Db: InboxDatabase> Publish<Db> for Transaction<'_, Db> {
+impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
     fn publish_bytes(
         &mut self,
         destination: impl Into<String>,
@@ -114,7 +114,7 @@ impl<Db: InboxDatabase> Publish<Db> for Transaction<'_, Db> {
 /// What the database answers. Or [`sqlx::Error::Encode`], with nothing written, for a message that cannot be serialised
 /// or is known never to go out ([`PublishError::Invalid`]). In a handler the publisher of its inbox's relay is asked.
 #[must_use = "nothing is published without `.await`"]
-pub struct Publishing<'t, Db: InboxDatabase> {
+pub struct Publishing<'t, Db: Database> {
     writer: Writer<'t, Db>,
     target: Arc<Target>,
     destination: String,
@@ -123,12 +123,12 @@ pub struct Publishing<'t, Db: InboxDatabase> {
     problem: Option<BoxError>,
 }
 
-enum Writer<'t, Db: InboxDatabase> {
+enum Writer<'t, Db: Database> {
     Handler(&'t mut Tx<Db>),
     Application(&'t mut Db::Connection),
 }
 
-impl<'t, Db: InboxDatabase> Publishing<'t, Db> {
+impl<'t, Db: Database> Publishing<'t, Db> {
     fn new(
         writer: Writer<'t, Db>,
         target: Arc<Target>,
@@ -252,35 +252,28 @@ impl<'t, Db: InboxDatabase> Publishing<'t, Db> {
         {
             return Err(refuse(problem));
         }
-        let (outbox, row) = (
-            &self.target.outbox,
-            NewRow {
-                destination: &self.destination,
-                envelope: &self.envelope,
-                delay: self.delay,
-                notifies: self.target.notifies,
-            },
-        );
+        let (target, destination) = (&*self.target, &*self.destination);
         match self.writer {
             Writer::Handler(tx) => {
                 if let Some(fault) = tx.due_fault() {
-                    return Err(tx.strike(&fault, &format!("publish({:?}, ..)", self.destination)));
+                    return Err(tx.strike(&fault, &format!("publish({destination:?}, ..)")));
                 }
                 tx.has_published = true;
                 let (conn, last_error, _) = tx.start_statement();
-                let inserted = insert::<Db>(conn, outbox, &row).await;
+                let inserted =
+                    insert::<Db>(conn, target, destination, &self.envelope, self.delay).await;
                 inserted.inspect_err(|error| last_error.note::<Db>(error))?;
             }
             Writer::Application(conn) => {
-                insert::<Db>(conn, outbox, &row).await?;
-                with_signal(&outbox.plain, |written| written.send_replace(()));
+                insert::<Db>(conn, target, destination, &self.envelope, self.delay).await?;
+                with_signal(&target.outbox.plain, |written| written.send_replace(()));
             }
         }
         Ok(message_id)
     }
 }
 
-impl<'t, Db: InboxDatabase> IntoFuture for Publishing<'t, Db> {
+impl<'t, Db: Database> IntoFuture for Publishing<'t, Db> {
     type Output = sqlx::Result<MessageId>;
     type IntoFuture = BoxFuture<'t, Self::Output>;
 
@@ -289,7 +282,7 @@ impl<'t, Db: InboxDatabase> IntoFuture for Publishing<'t, Db> {
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Publishing<'_, Db> {
+impl<Db: Database> fmt::Debug for Publishing<'_, Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Publishing")
             .field("destination", &self.destination)

@@ -1,5 +1,7 @@
 //! The names of the tables, and which names are allowed.
 
+use crate::database::Database;
+
 /// The names of the framework's tables and of the schema that they live in.
 ///
 /// A name may be anything the database accepts between quotes: `order`, `In Box` and `my-app` work. Refused
@@ -250,7 +252,9 @@ impl Tables {
     }
 
     /// What each table is, and its name.
-    pub(crate) const fn all(&self) -> [(&'static str, &str); 10] {
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn all(&self) -> [(&'static str, &str); 10] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -263,6 +267,15 @@ impl Tables {
             ("table of reports", self.reports.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
+    }
+}
+
+/// Quotes a table name, with the configured schema if there is one.
+#[must_use]
+pub fn as_configured<Db: Database>(tables: &Tables, name: &str) -> String {
+    match tables.schema_name() {
+        Some(schema) => format!("{}.{}", Db::quoted(schema), Db::quoted(name)),
+        None => Db::quoted(name),
     }
 }
 

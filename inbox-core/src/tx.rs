@@ -9,8 +9,10 @@ use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use sqlx_core::transaction::TransactionManager;
 
-use crate::db::{ErrorClass, InboxDatabase};
+use crate::database::Database;
+use crate::database::errors::ErrorClass;
 use crate::fault::StatementFault;
+use crate::message::{Envelope, Headers, MessageId};
 use crate::outgoing::{Cause, Target};
 use crate::tables::Tables;
 
@@ -21,7 +23,7 @@ use crate::tables::Tables;
 /// it returned `Err(..)`, panicked or took too long.
 ///
 /// A unit test makes one with [`Tx::begin`]; it is rolled back when it is dropped.
-pub struct Tx<Db: InboxDatabase> {
+pub struct Tx<Db: Database> {
     conn: PoolConnection<Db>,
     last_error: LastError,
     dirty: DirtyFlag,
@@ -32,12 +34,12 @@ pub struct Tx<Db: InboxDatabase> {
     /// Whether the open transaction may have written to the outbox.
     pub(crate) has_published: bool,
     /// Only in tests.
-    pub(crate) fault: Option<Arc<StatementFault>>,
+    fault: Option<Arc<StatementFault>>,
 }
 
 /// What happens to the connection when the `Tx` goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnDrop {
+enum OnDrop {
     /// A unit test's: roll back and return it to the pool.
     RollBack,
     /// Its session is prepared for a worker, or in the middle of something. Never back to the pool.
@@ -46,7 +48,7 @@ pub(crate) enum OnDrop {
     Return,
 }
 
-impl<Db: InboxDatabase> Tx<Db> {
+impl<Db: Database> Tx<Db> {
     /// Begins a transaction on a connection of `pool`, for calling a handler in a unit test.
     ///
     /// There is no claim in it, and it is rolled back on drop. Dropping this future closes the connection.
@@ -104,7 +106,7 @@ impl<Db: InboxDatabase> Tx<Db> {
         ready(Ok(()))
     }
 
-    pub(crate) fn new(conn: PoolConnection<Db>, on_drop: OnDrop, target: Arc<Target>) -> Self {
+    fn new(conn: PoolConnection<Db>, on_drop: OnDrop, target: Arc<Target>) -> Self {
         Self {
             conn,
             last_error: LastError::default(),
@@ -115,22 +117,6 @@ impl<Db: InboxDatabase> Tx<Db> {
             has_published: false,
             fault: None,
         }
-    }
-
-    pub(crate) const fn set_on_drop(&mut self, on_drop: OnDrop) {
-        self.on_drop = on_drop;
-    }
-
-    pub(crate) fn conn(&mut self) -> &mut Db::Connection {
-        &mut self.conn
-    }
-
-    pub(crate) fn forget_error(&mut self) {
-        self.last_error.0 = None;
-    }
-
-    pub(crate) const fn last_error(&self) -> Option<&(ErrorClass, String)> {
-        self.last_error.0.as_ref()
     }
 
     /// Whether something ran since the last call that may have changed the session itself.
@@ -158,12 +144,12 @@ impl<Db: InboxDatabase> Tx<Db> {
     pub(crate) fn start_statement(
         &mut self,
     ) -> (&mut Db::Connection, &mut LastError, &mut DirtyFlag) {
-        self.forget_error();
+        self.last_error.0 = None;
         (&mut self.conn, &mut self.last_error, &mut self.dirty)
     }
 }
 
-impl<Db: InboxDatabase> Drop for Tx<Db> {
+impl<Db: Database> Drop for Tx<Db> {
     fn drop(&mut self) {
         match self.on_drop {
             OnDrop::RollBack => {
@@ -179,7 +165,7 @@ impl<Db: InboxDatabase> Drop for Tx<Db> {
     }
 }
 
-impl<Db: InboxDatabase> Deref for Tx<Db> {
+impl<Db: Database> Deref for Tx<Db> {
     type Target = Db::Connection;
 
     fn deref(&self) -> &Self::Target {
@@ -187,7 +173,7 @@ impl<Db: InboxDatabase> Deref for Tx<Db> {
     }
 }
 
-impl<Db: InboxDatabase> DerefMut for Tx<Db> {
+impl<Db: Database> DerefMut for Tx<Db> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         // What runs on the connection itself is not seen.
         self.dirty.0 = true;
@@ -195,11 +181,77 @@ impl<Db: InboxDatabase> DerefMut for Tx<Db> {
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Tx<Db> {
+impl<Db: Database> fmt::Debug for Tx<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tx")
             .field("database", &Db::NAME)
             .finish_non_exhaustive()
+    }
+}
+
+/// The runtime's handle to a [`Tx`], with the operations that a handler must not use.
+#[derive(Debug)]
+pub struct WorkerTx<Db: Database>(Tx<Db>);
+
+impl<Db: Database> WorkerTx<Db> {
+    /// Wraps a connection. Dropping it closes the connection, unless [`return_on_drop`](Self::return_on_drop) was called.
+    #[must_use]
+    pub fn new(
+        conn: PoolConnection<Db>,
+        target: Arc<Target>,
+        fault: Option<Arc<StatementFault>>,
+    ) -> Self {
+        let mut tx = Tx::new(conn, OnDrop::Close, target);
+        tx.fault = fault;
+        Self(tx)
+    }
+
+    /// Lets the connection go back to the pool. Call this only after resetting the session.
+    pub const fn return_on_drop(&mut self) {
+        self.0.on_drop = OnDrop::Return;
+    }
+
+    /// Returns the transaction as a handler gets it.
+    pub const fn for_handler(&mut self) -> &mut Tx<Db> {
+        &mut self.0
+    }
+
+    /// Returns the connection without marking the session as dirty.
+    pub fn conn(&mut self) -> &mut Db::Connection {
+        &mut self.0.conn
+    }
+
+    /// Returns `true` if a handler may have changed the session since the last call.
+    pub fn take_dirty(&mut self) -> bool {
+        self.0.take_dirty()
+    }
+
+    /// Returns the class and text of the error of the handler's last statement, if it failed.
+    #[must_use]
+    pub const fn last_error(&self) -> Option<&(ErrorClass, String)> {
+        self.0.last_error.0.as_ref()
+    }
+
+    /// Clears [`last_error`](Self::last_error).
+    pub fn forget_error(&mut self) {
+        self.0.last_error.0 = None;
+    }
+
+    /// Sets the message being handled and its trace headers, which published messages inherit from.
+    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
+        self.0.cause = message.map(|(id, envelope, trace)| Cause::new(id, envelope, trace));
+    }
+
+    /// Returns `true` if the open transaction may have written to the outbox.
+    #[must_use]
+    pub const fn has_published(&self) -> bool {
+        self.0.has_published
+    }
+
+    /// Clears what was recorded about the previous transaction.
+    pub fn forget_transaction(&mut self) {
+        self.forget_error();
+        self.0.has_published = false;
     }
 }
 
@@ -211,7 +263,7 @@ impl<Db: InboxDatabase> fmt::Debug for Tx<Db> {
 pub(crate) struct LastError(Option<(ErrorClass, String)>);
 
 impl LastError {
-    pub(crate) fn note<Db: InboxDatabase>(&mut self, error: &sqlx::Error) {
+    pub(crate) fn note<Db: Database>(&mut self, error: &sqlx::Error) {
         self.0 = Some((Db::classify(error), error.to_string()));
     }
 }
@@ -223,7 +275,7 @@ pub(crate) struct DirtyFlag(bool);
 impl DirtyFlag {
     /// Looks at a text that is about to run.
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-    pub(crate) fn watch<Db: InboxDatabase>(&mut self, text: &str) {
+    pub(crate) fn watch<Db: Database>(&mut self, text: &str) {
         self.0 |= Db::may_outlive_transaction(text);
     }
 }
@@ -231,12 +283,12 @@ impl DirtyFlag {
 /// A savepoint in a handler's transaction; rolled back on drop unless it was released.
 ///
 /// Dereferences to the [`Tx`], so `&mut *savepoint` is an executor.
-pub struct Savepoint<'t, Db: InboxDatabase> {
+pub struct Savepoint<'t, Db: Database> {
     tx: &'t mut Tx<Db>,
     open: bool,
 }
 
-impl<Db: InboxDatabase> Savepoint<'_, Db> {
+impl<Db: Database> Savepoint<'_, Db> {
     /// Keeps what was done since the savepoint, as part of the handler's transaction.
     ///
     /// # Errors
@@ -260,7 +312,7 @@ impl<Db: InboxDatabase> Savepoint<'_, Db> {
     }
 }
 
-impl<Db: InboxDatabase> Drop for Savepoint<'_, Db> {
+impl<Db: Database> Drop for Savepoint<'_, Db> {
     fn drop(&mut self) {
         if self.open {
             Db::TransactionManager::start_rollback(&mut self.tx.conn);
@@ -268,7 +320,7 @@ impl<Db: InboxDatabase> Drop for Savepoint<'_, Db> {
     }
 }
 
-impl<Db: InboxDatabase> Deref for Savepoint<'_, Db> {
+impl<Db: Database> Deref for Savepoint<'_, Db> {
     type Target = Tx<Db>;
 
     fn deref(&self) -> &Tx<Db> {
@@ -276,13 +328,13 @@ impl<Db: InboxDatabase> Deref for Savepoint<'_, Db> {
     }
 }
 
-impl<Db: InboxDatabase> DerefMut for Savepoint<'_, Db> {
+impl<Db: Database> DerefMut for Savepoint<'_, Db> {
     fn deref_mut(&mut self) -> &mut Tx<Db> {
         self.tx
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Savepoint<'_, Db> {
+impl<Db: Database> fmt::Debug for Savepoint<'_, Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Savepoint")
             .field("open", &self.open)

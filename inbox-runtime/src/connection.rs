@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub(crate) use crate::db::ClosedUnlessDone;
 use futures_util::future::BoxFuture;
-pub(crate) use inbox_core::ClosedUnlessDone;
-use inbox_core::{InboxDatabase, Layout, Session};
 use sqlx::{Connection as _, Database, Pool};
 use sqlx_core::transaction::TransactionManager as _;
+
+use crate::db::{InboxDatabase, Layout, Session};
 
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);

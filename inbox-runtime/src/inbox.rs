@@ -4,13 +4,13 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 
-use inbox_core::{Ended, InboxDatabase, Scan, Selection};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::stored::{DryRunReport, Progress};
 use crate::admin::{OperatorError, dry_run};
+use crate::db::{Ended, InboxDatabase, Scan, Selection};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};

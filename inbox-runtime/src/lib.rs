@@ -103,6 +103,7 @@ mod config;
 mod connection;
 #[cfg(feature = "dashboard")]
 mod console;
+mod db;
 pub mod guide;
 mod inbox;
 mod maintenance;
@@ -125,6 +126,7 @@ pub use console::Dashboard;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use console::command;
+pub use db::{InboxDatabase, MigrationError};
 pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables};
 pub use model::{PurgePolicy, Retention, RetryPolicy};
@@ -135,8 +137,8 @@ pub use signal::shutdown_signal;
 pub use inbox_core::__private;
 #[doc(inline)]
 pub use inbox_core::{
-    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, InboxDatabase,
-    MessageId, MigrationError, Publish, Response, State, Steps, Tables, Tx,
+    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, MessageId, Publish,
+    Response, State, Steps, Tables, Tx,
 };
 
 /// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and prove it with
@@ -154,11 +156,11 @@ pub mod adapter {
 pub mod handler {
     #[doc(inline)]
     pub use inbox_core::{
-        BatchLimits, Batched, CallError, ConsumerName, DecodeError, ExtractError, FromBatch,
-        FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
-        HandlerSteps, HandlerTx, IdFrom, Incoming, InvalidTime, Isolation, Message, Messages, Mode,
-        NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint,
-        SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
+        BatchLimits, Batched, CallError, ConsumerName, Database, DecodeError, ExtractError,
+        FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
+        HandlerSpec, HandlerSteps, HandlerTx, IdFrom, Incoming, InvalidTime, Isolation, Message,
+        Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase,
+        Savepoint, SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
     };
 }
 

@@ -7,11 +7,12 @@
 #![allow(dead_code, reason = "naming a function in a static instantiates it")]
 
 use futures_util::future::BoxFuture;
-use inbox_core::{InboxDatabase, MigrationError, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
 use tokio::task::JoinHandle;
 
 use crate::config::{BuildError, InboxBuilder};
+use crate::db::{InboxDatabase, MigrationError};
 use crate::inbox::{Inbox, ShutdownReport};
 use crate::maintenance::migrate_boxed;
 

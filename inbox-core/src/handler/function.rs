@@ -9,7 +9,7 @@ use super::outcome::{CallError, ExtractError};
 use super::spec::HandlerSpec;
 use super::state::Requirements;
 use super::steps::Steps;
-use crate::db::InboxDatabase;
+use crate::database::Database;
 use crate::message::Response;
 use crate::tx::Tx;
 
@@ -25,7 +25,7 @@ pub type HandlerFuture<'a> =
 )]
 pub trait Handler: Send + Sync + 'static {
     /// The database whose transaction the handler takes.
-    type Db: InboxDatabase;
+    type Db: Database;
 
     /// Everything that the attribute said. Asked once, before the first message.
     fn spec(&self) -> HandlerSpec;
@@ -84,13 +84,13 @@ pub(super) fn unfit(why: &'static str) -> HandlerFuture<'static> {
 /// # }
 /// ```
 #[must_use = "it gets no messages until it is registered: `.register(name::handler())`"]
-pub struct HandlerFn<Db: InboxDatabase> {
+pub struct HandlerFn<Db: Database> {
     spec: HandlerSpec,
     requirements: &'static [fn(&mut Requirements)],
     call: Call<Db>,
 }
 
-enum Call<Db: InboxDatabase> {
+enum Call<Db: Database> {
     InTx(CallFn<Tx<Db>>),
     WithSteps(StepsFn<Steps<Db>>),
 }
@@ -102,7 +102,7 @@ type CallFn<T> = for<'a> fn(&'a [Incoming<'_>], &'a mut T) -> HandlerFuture<'a>;
 type StepsFn<T> = fn(&[Incoming<'_>], T) -> HandlerFuture<'static>;
 
 #[diagnostic::do_not_recommend]
-impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
+impl<Db: Database> Handler for HandlerFn<Db> {
     type Db = Db;
 
     fn spec(&self) -> HandlerSpec {
@@ -134,7 +134,7 @@ impl<Db: InboxDatabase> Handler for HandlerFn<Db> {
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for HandlerFn<Db> {
+impl<Db: Database> fmt::Debug for HandlerFn<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HandlerFn")
             .field("spec", &self.spec)
@@ -151,7 +151,7 @@ impl<Db: InboxDatabase> fmt::Debug for HandlerFn<Db> {
 )]
 pub trait HandlerTx: Sized + Sealed {
     /// The database.
-    type Db: InboxDatabase;
+    type Db: Database;
 
     /// The handler that takes this transaction. The generated code asks for the type by it.
     #[doc(hidden)]
@@ -165,9 +165,9 @@ pub trait HandlerTx: Sized + Sealed {
 /// Not exported, so that only [`Tx`] is a [`HandlerTx`], and only [`Steps`] a [`HandlerSteps`].
 pub trait Sealed {}
 
-impl<Db: InboxDatabase> Sealed for Tx<Db> {}
+impl<Db: Database> Sealed for Tx<Db> {}
 
-impl<Db: InboxDatabase> HandlerTx for Tx<Db> {
+impl<Db: Database> HandlerTx for Tx<Db> {
     type Db = Db;
 
     fn handler(
@@ -191,7 +191,7 @@ impl<Db: InboxDatabase> HandlerTx for Tx<Db> {
 )]
 pub trait HandlerSteps: Sized + Sealed {
     /// The database.
-    type Db: InboxDatabase;
+    type Db: Database;
 
     /// The handler that takes these steps. The generated code asks for the type by it.
     #[doc(hidden)]
@@ -202,9 +202,9 @@ pub trait HandlerSteps: Sized + Sealed {
     ) -> HandlerFn<Self::Db>;
 }
 
-impl<Db: InboxDatabase> Sealed for Steps<Db> {}
+impl<Db: Database> Sealed for Steps<Db> {}
 
-impl<Db: InboxDatabase> HandlerSteps for Steps<Db> {
+impl<Db: Database> HandlerSteps for Steps<Db> {
     type Db = Db;
 
     fn handler(

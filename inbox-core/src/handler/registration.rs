@@ -5,7 +5,7 @@ use super::incoming::Incoming;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
 use super::steps::Steps;
-use crate::db::InboxDatabase;
+use crate::database::Database;
 use crate::tx::Tx;
 
 /// A [`Handler`] that an inbox on the database `Db` can run.
@@ -14,7 +14,7 @@ use crate::tx::Tx;
     label = "expected `name::handler()`",
     note = "annotate the function with `#[inbox_handler(consumer = \"...\")]` and register `name::handler()`, not the function itself"
 )]
-pub trait HandlerOn<Db: InboxDatabase>: Send + Sync + 'static {
+pub trait HandlerOn<Db: Database>: Send + Sync + 'static {
     /// [`Handler::spec`].
     fn spec(&self) -> HandlerSpec;
 
@@ -36,7 +36,7 @@ impl<H, Db> HandlerOn<Db> for H
 where
     H: Handler,
     H::Db: SameDatabase<Db>,
-    Db: InboxDatabase,
+    Db: Database,
 {
     fn spec(&self) -> HandlerSpec {
         Handler::spec(self)
@@ -73,7 +73,7 @@ impl Rejected {
 }
 
 /// The program does not compile anyway; its registration adds no second error.
-impl<Db: InboxDatabase> HandlerOn<Db> for Rejected {
+impl<Db: Database> HandlerOn<Db> for Rejected {
     fn spec(&self) -> HandlerSpec {
         HandlerSpec::new("rejected", "rejected")
     }
@@ -99,7 +99,7 @@ impl<Db: InboxDatabase> HandlerOn<Db> for Rejected {
     label = "its transaction is `Tx<{Self}>`",
     note = "write `tx: &mut Tx<{Db}>` in the handler, or register it with an inbox that was built from a `Pool<{Self}>`"
 )]
-pub trait SameDatabase<Db: InboxDatabase>: InboxDatabase {
+pub trait SameDatabase<Db: Database>: Database {
     /// The transaction of the inbox as the handler's.
     fn same(tx: &mut Tx<Db>) -> &mut Tx<Self>;
 
@@ -107,7 +107,7 @@ pub trait SameDatabase<Db: InboxDatabase>: InboxDatabase {
     fn same_steps(steps: Steps<Db>) -> Steps<Self>;
 }
 
-impl<Db: InboxDatabase> SameDatabase<Db> for Db {
+impl<Db: Database> SameDatabase<Db> for Db {
     fn same(tx: &mut Tx<Db>) -> &mut Tx<Self> {
         tx
     }

@@ -4,7 +4,7 @@ use std::any::type_name;
 use std::panic::Location;
 use std::time::Duration;
 
-use crate::db::Isolation;
+use super::isolation::Isolation;
 use crate::message::{IdFrom, NotBefore, OrderBy};
 
 /// What the attribute said about a handler, with the defaults filled in.

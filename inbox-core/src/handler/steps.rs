@@ -14,10 +14,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::extract::IdempotencyKey;
 use super::signature::signature;
-use crate::db::{InboxDatabase, StepAnswer};
-use crate::dead_letter::FailureText;
+use crate::database::Database;
 use crate::message::{MessageId, without_values};
 use crate::tx::Tx;
+
+/// A signature is cut to this length so that it fits its column.
+const MAX_SIGNATURE_BYTES: usize = 4000;
 
 /// Calls to outside services whose answers are remembered. A handler takes it in place of its transaction.
 ///
@@ -42,21 +44,37 @@ use crate::tx::Tx;
 ///
 /// No transaction is open before [`begin`](Self::begin). Each attempt runs the handler from its first line, and a step
 /// that has an answer returns it without calling. A duplicate of a processed message runs nothing.
-pub struct Steps<Db: InboxDatabase> {
+pub struct Steps<Db: Database> {
     key: IdempotencyKey,
     /// Those that run, or have answered, in this attempt.
     names: Mutex<BTreeSet<String>>,
     link: Link<Db>,
 }
 
-enum Link<Db: InboxDatabase> {
+enum Link<Db: Database> {
     Worker(mpsc::UnboundedSender<StepRequest<Db>>),
     Test(Arc<tokio::sync::Mutex<Tx<Db>>>),
 }
 
+/// What a step has answered.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StepAnswer {
+    /// What was called, and the type of its answer.
+    pub signature: String,
+    /// The answer as JSON.
+    pub json: Vec<u8>,
+}
+
+/// Without the answer, which may be personal data.
+impl fmt::Debug for StepAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StepAnswer").field(&self.signature).finish()
+    }
+}
+
 /// What [`Steps`] asks of its worker. One that drops a request drops the handler too.
 #[derive(Debug)]
-pub enum StepRequest<Db: InboxDatabase> {
+pub enum StepRequest<Db: Database> {
     /// The answer of the step with this name, or `None` for leave to call.
     Start(String, oneshot::Sender<Option<StepAnswer>>),
     /// Stores this answer of the step, and says which one counts.
@@ -67,7 +85,7 @@ pub enum StepRequest<Db: InboxDatabase> {
     Begin(oneshot::Sender<StepsTx<Db>>),
 }
 
-impl<Db: InboxDatabase> Steps<Db> {
+impl<Db: Database> Steps<Db> {
     /// Returns the remembered answer of this step, or else calls and remembers what that answers.
     ///
     /// `call` gets the step's [idempotency key](IdempotencyKey::step), to be sent to the service. **A call whose answer
@@ -165,7 +183,7 @@ impl<Db: InboxDatabase> Steps<Db> {
     async fn step<T, E, Call>(
         &self,
         name: &str,
-        signature: String,
+        mut signature: String,
         call: impl FnOnce(String) -> Call,
     ) -> Result<T, E>
     where
@@ -191,7 +209,7 @@ impl<Db: InboxDatabase> Steps<Db> {
             )
             .await;
         };
-        let signature = FailureText::new(signature).as_str().to_owned();
+        signature.truncate(signature.floor_char_boundary(MAX_SIGNATURE_BYTES));
         let answer = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
             Some(remembered) => remembered,
             None => {
@@ -236,7 +254,7 @@ impl<Db: InboxDatabase> Steps<Db> {
 }
 
 /// Never returns if the worker gives no reply.
-async fn ask<Db: InboxDatabase, T>(
+async fn ask<Db: Database, T>(
     worker: &mpsc::UnboundedSender<StepRequest<Db>>,
     request: impl FnOnce(oneshot::Sender<T>) -> StepRequest<Db>,
 ) -> T {
@@ -276,7 +294,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Steps<Db> {
+impl<Db: Database> fmt::Debug for Steps<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Steps")
             .field("key", &self.key)
@@ -285,9 +303,9 @@ impl<Db: InboxDatabase> fmt::Debug for Steps<Db> {
 }
 
 /// The transaction of a handler with [`Steps`]. Dereferences to [`Tx`], so `&mut *tx` is an executor.
-pub struct StepsTx<Db: InboxDatabase>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
+pub struct StepsTx<Db: Database>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
 
-impl<Db: InboxDatabase> StepsTx<Db> {
+impl<Db: Database> StepsTx<Db> {
     /// Lends what `guard` leads to, until this is dropped.
     #[doc(hidden)]
     pub fn new(guard: impl DerefMut<Target = Tx<Db>> + Send + 'static) -> Self {
@@ -295,7 +313,7 @@ impl<Db: InboxDatabase> StepsTx<Db> {
     }
 }
 
-impl<Db: InboxDatabase> Deref for StepsTx<Db> {
+impl<Db: Database> Deref for StepsTx<Db> {
     type Target = Tx<Db>;
 
     fn deref(&self) -> &Tx<Db> {
@@ -303,13 +321,13 @@ impl<Db: InboxDatabase> Deref for StepsTx<Db> {
     }
 }
 
-impl<Db: InboxDatabase> DerefMut for StepsTx<Db> {
+impl<Db: Database> DerefMut for StepsTx<Db> {
     fn deref_mut(&mut self) -> &mut Tx<Db> {
         &mut self.0
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for StepsTx<Db> {
+impl<Db: Database> fmt::Debug for StepsTx<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Tx::fmt(self, f)
     }

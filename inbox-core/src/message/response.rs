@@ -90,7 +90,9 @@ impl Response {
     }
 
     /// The status, a line for each header, an empty line, the body. Claims keep this form, so it must not change.
-    pub(crate) fn to_stored(&self) -> Vec<u8> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_stored(&self) -> Vec<u8> {
         let mut stored = self.status.to_string().into_bytes();
         for (name, value) in self.headers.iter() {
             stored.extend([b"\n", name.as_bytes(), b":", value].concat());
@@ -98,7 +100,9 @@ impl Response {
         [&stored[..], b"\n\n", &self.body].concat()
     }
 
-    pub(crate) fn from_stored(stored: &[u8]) -> Option<Self> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_stored(stored: &[u8]) -> Option<Self> {
         let end = stored.windows(2).position(|pair| pair == b"\n\n")?;
         let mut lines = stored[..end].split(|byte| *byte == b'\n');
         let mut answer = Self::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{
-    ErrorClass, InboxDatabase, Inspection, Isolation, Layout, Requisites, RowKey, Scan, Session,
-    Severity, StoredRows, Tables, TransactionOptions,
-};
+use inbox_core::__private::ErrorClass;
+use inbox_core::{Isolation, Tables};
 use sqlx::Pool;
 
 use super::error::{OperatorError, Subject};
 use crate::connection::{
     Checkout, ClosedUnlessDone, STATEMENT_LIMIT, read, release, reuse_or_open, rolled_back,
+};
+use crate::db::{
+    InboxDatabase, Inspection, Layout, Requisites, RowKey, Scan, Session, Severity, StoredRows,
+    TransactionOptions,
 };
 use crate::model::Context;
 

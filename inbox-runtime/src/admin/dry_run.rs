@@ -3,11 +3,10 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use inbox_core::{FailureText, InboxDatabase, RowKey, Scan};
-
 use super::stored::Progress;
 use super::{Access, OperatorError};
 use crate::connection::release;
+use crate::db::{FailureText, InboxDatabase, RowKey, Scan};
 use crate::model::{Context, Registered};
 use crate::process;
 

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use inbox_core::{DeadLetterReason, InvalidTableNames, ReplayRecord};
+use inbox_core::InvalidTableNames;
+
+use crate::db::{DeadLetterReason, ReplayRecord};
 
 /// Why an operator's act could not be done. Nothing was changed then, unless it says otherwise.
 #[derive(thiserror::Error)]

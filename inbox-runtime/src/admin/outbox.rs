@@ -21,15 +21,18 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+#[doc(inline)]
+pub use crate::db::{OutboxEntry, OutboxSize, OutboxState};
 use futures_util::future::BoxFuture;
 #[doc(inline)]
-pub use inbox_core::{CAUSATION_ID, OutboxEntry, OutboxSize, OutboxState, Publishing};
-use inbox_core::{Envelope, InboxDatabase, MAX_DESTINATION_BYTES, OutboxRows, Tables};
+pub use inbox_core::{CAUSATION_ID, Publishing};
+use inbox_core::{Envelope, MAX_DESTINATION_BYTES, Tables};
 use sqlx::Pool;
 
 use super::access::{Access, check_name, check_text, commit, limited};
 use super::error::{OperatorError, Subject};
 use crate::connection::STATEMENT_LIMIT;
+use crate::db::{InboxDatabase, OutboxRows};
 pub use crate::model::RelayPolicy;
 
 /// How many messages one transaction changes.

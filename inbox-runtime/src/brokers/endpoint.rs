@@ -184,7 +184,7 @@ fn has_plausible_port(url: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use inbox_core::FailureText;
+    use crate::db::FailureText;
 
     use super::*;
 

@@ -4,13 +4,12 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{
-    BrokerInfo, Capabilities, ConsumerName, InboxDatabase, Isolation, Layout, TransactionOptions,
-};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
+use crate::db::{InboxDatabase, Layout, TransactionOptions};
 use crate::inbox::Inbox;
 use crate::maintenance::{Purge, Reporter, Retentions};
 use crate::model::{

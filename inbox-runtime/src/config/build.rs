@@ -5,14 +5,13 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_core::{
-    BrokerInfo, ConsumerLimits, InboxDatabase, Inspection, Layout, Requisites, Severity, Source,
-    with_causes,
-};
+use inbox_core::__private::with_causes;
+use inbox_core::{BrokerInfo, ConsumerLimits, Source};
 
 use super::assemble::assemble;
 use super::checks;
 use super::values::Config;
+use crate::db::{InboxDatabase, Inspection, Layout, Requisites, Severity};
 use crate::inbox::Inbox;
 use crate::maintenance::{inspect, migrate_tables};
 use crate::model::{FEW_ATTEMPTS, listens_to};

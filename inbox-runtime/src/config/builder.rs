@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{HandlerOn, InboxDatabase, Publisher, Requirements, SharedState, Source, Tables};
+use inbox_core::{HandlerOn, Publisher, Requirements, SharedState, Source, Tables};
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
 use super::values::{Candidate, Config};
+use crate::db::InboxDatabase;
 use crate::inbox::Inbox;
 use crate::model::{RelayPolicy, Retention, RetryPolicy};
 use crate::observe::{Propagator, Traces};

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Capabilities, IdSource, InboxDatabase, Peer, StatementFault, Tables};
+use inbox_core::__private::StatementFault;
+use inbox_core::{Capabilities, IdSource, Peer, Tables};
 
 use super::builder::InboxBuilder;
 use super::values::Config;
 use crate::brokers::{MemoryBroker, MemorySource};
+use crate::db::InboxDatabase;
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// The same handlers on tables with this prefix, and on queues of `broker` that are named like their sources.

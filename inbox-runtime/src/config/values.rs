@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{
-    HandlerOn, HandlerSpec, InboxDatabase, Peer, Publisher, Requirements, Source, StateMap,
-    StatementFault, Tables,
-};
+use inbox_core::__private::StatementFault;
+use inbox_core::{HandlerOn, HandlerSpec, Peer, Publisher, Requirements, Source, StateMap, Tables};
 use sqlx::Pool;
 
+use crate::db::InboxDatabase;
 use crate::model::{Settings, SharingLimits};
 use crate::observe::{StepHook, Traces};
 

@@ -77,7 +77,7 @@ impl Cell {
             Self::Id(id) => id.to_string(),
             Self::Text(text) => readable::line(text),
             Self::State(word, _) => (*word).to_owned(),
-            Self::Count(count @ inbox_core::OutboxSize::MOST..) => {
+            Self::Count(count @ crate::db::OutboxSize::MOST..) => {
                 format!("{}+", readable::number(*count))
             }
             Self::Number(number) | Self::Count(number) => readable::number(*number),

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::{
-    DeadLetterEntry, DeadLetterReason, Envelope, Filed, OutboxEntry, StoppedAggregate, StoredEntry,
-    Unfinished, WaitingEntry,
-};
+use inbox_core::Envelope;
 
 use super::sheet::Cell::{self, Bytes, Count, Empty, Id, Number, Rate, Span, State, Time};
 use super::sheet::Sheet;
 use crate::admin::operator::{ActReport, Overview, Presence, Survey};
+use crate::db::{
+    DeadLetterEntry, DeadLetterReason, Filed, OutboxEntry, StoppedAggregate, StoredEntry,
+    Unfinished, WaitingEntry,
+};
 
 /// Growth is not told from less.
 const SHORTEST_SPAN: Duration = Duration::from_mins(10);

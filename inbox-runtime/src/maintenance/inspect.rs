@@ -1,9 +1,10 @@
 //! What a database is asked before an inbox may start on it.
 
-use inbox_core::{Finding, InboxDatabase, Inspection, Requisites, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
 
 use crate::connection::ClosedUnlessDone;
+use crate::db::{Finding, InboxDatabase, Inspection, Requisites};
 use crate::observe::Clock;
 
 /// Looks at tables, settings and the clock.

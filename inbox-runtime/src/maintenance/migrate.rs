@@ -1,8 +1,10 @@
 //! Creates or upgrades the inbox tables.
 
 use futures_util::future::BoxFuture;
-use inbox_core::{InboxDatabase, MigrationError, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
+
+use crate::db::{InboxDatabase, MigrationError};
 
 /// Creates or upgrades the inbox tables under their default names.
 ///

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{ErrorClass, Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
+use inbox_core::__private::ErrorClass;
 use sqlx::pool::PoolConnection;
 
 use super::reports::Retentions;
 use crate::connection::{ClosedUnlessDone, limited};
+use crate::db::{Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
 use crate::model::{Context, PurgePolicy};
 use crate::wait::backoff;
 

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use inbox_core::{ErrorClass, InboxDatabase, Report as _, ReportRows, SurveyRows};
+use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
 use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
 use crate::connection::{Checkout, limited};
+use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
 use crate::model::{Context, MAX_RETENTION};
 use crate::observe::{Condition, Counts, record_table_stats};
 

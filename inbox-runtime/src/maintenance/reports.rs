@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use inbox_core::{Expiring, Filed, Report, TableSize, Unfinished};
 use serde::{Deserialize, Serialize};
 
+use crate::db::{Expiring, Filed, Report, TableSize, Unfinished};
 use crate::model::Settings;
 use crate::observe::Counts;
 

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::Counted;
-
 use super::retry::RetryPolicy;
+use crate::db::Counted;
 
 /// By default, the attempts of a message whose failure a repeat cannot mend.
 pub(crate) const FEW_ATTEMPTS: u32 = 5;

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{ConsumerName, InboxDatabase, Layout, MessageId, Mode, Session, StateMap};
+use inbox_core::{ConsumerName, MessageId, Mode, StateMap};
 use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::sync::CancellationToken;
@@ -13,6 +13,7 @@ use super::backlog::Backlog;
 use super::job::Job;
 use super::settings::Settings;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{InboxDatabase, Layout, Session};
 use crate::observe::{Clock, Monitor, StepHook, Traces};
 use crate::wait::{Delayed, Exclusive, InFlight, Permit, Queue};
 

@@ -2,11 +2,12 @@
 
 use std::sync::{Arc, Once};
 
-use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, InboxDatabase};
+use inbox_core::{ConsumerName, HandlerOn, HandlerSpec};
 
 use super::attempts::Attempts;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
+use crate::db::InboxDatabase;
 use crate::observe::Counters;
 
 pub(crate) struct Registered<Db: InboxDatabase> {

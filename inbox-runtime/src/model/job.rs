@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, InboxDatabase, MessageId, Peer, Reply};
+use inbox_core::{Envelope, IdFrom, IdProblem, MessageId, Peer, Reply};
 
 use super::attempts::FEW_ATTEMPTS;
 use super::handler::Registered;
 use super::outcome::{Outcome, Retry};
 use super::receipt::{Receipt, Stored};
 use super::route::Route;
+use crate::db::InboxDatabase;
 use crate::observe::{Counters, Refusals};
 use crate::wait::{Ordered, OrderingKey, backoff};
 

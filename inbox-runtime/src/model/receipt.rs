@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Aggregate, Disposition, Lease, MessageId, Settle, SettleToken};
+use inbox_core::{Disposition, MessageId, Settle, SettleToken};
 use tokio::sync::OwnedSemaphorePermit;
+
+use crate::db::{Aggregate, Lease};
 
 pub(crate) struct Receipt {
     pub(crate) at: Instant,

@@ -4,12 +4,11 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use inbox_core::{
-    Capabilities, Envelope, IdFrom, IdProblem, IdSource, InboxDatabase, MessageId, OrderBy,
-};
+use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, MessageId, OrderBy};
 
 use super::handler::{Registered, listens_to, takes_type};
 use super::place;
+use crate::db::InboxDatabase;
 use crate::observe::Counters;
 
 pub(crate) struct Route<Db: InboxDatabase> {

@@ -4,9 +4,8 @@ use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_core::FailureText;
-
 use super::counts::TOO_MANY;
+use crate::db::FailureText;
 
 /// The state of an inbox. [`is_ready`](Self::is_ready) and [`needs_attention`](Self::needs_attention) sum it up.
 #[derive(Debug, Clone, PartialEq, Eq)]

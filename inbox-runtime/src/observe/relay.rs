@@ -4,10 +4,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use inbox_core::OutboxSize;
-
 use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
+use crate::db::OutboxSize;
 
 /// The state of an inbox's [relay](crate::InboxBuilder::relay).
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{
-    Claim, ClaimKey, Claims, Envelope, FailureText, InboxDatabase, Incoming, MessageId, RowKey,
-    Session, StoredContent,
-};
+use inbox_core::{Envelope, Incoming, MessageId};
 
 use super::steps::{Fence, call};
 use super::worker::{Asked, Begun, Failure, Unhandled};
 use crate::connection::{STATEMENT_LIMIT, limited, reuse_or_open, rolled_back};
+use crate::db::{
+    Claim, ClaimKey, Claims, FailureText, InboxDatabase, RowKey, Session, StoredContent,
+};
 use crate::model::{Context, Registered, handler_of_row};
 
 /// Runs the handler of one stored message and rolls back. The inner error says why the message would fail.

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use inbox_core::{
-    ClaimKey, InboxDatabase, PayloadHash, Peer, Session, StepAnswer, StepLease, StepState,
-};
+use inbox_core::__private::StepAnswer;
+use inbox_core::{PayloadHash, Peer};
 
 use super::worker::{Abort, Asked, Begun, Group, Worker, statement};
+use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
 use crate::model::{Job, Retry};
 use crate::observe::{Event, Step};
 use crate::wait::Permit;

@@ -8,7 +8,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use inbox_core::InboxDatabase;
 use tracing::Instrument as _;
 
 use super::outside::call_outside;
@@ -17,6 +16,7 @@ use super::steps::{
     Work, claim, claim_behind_steps, commit, fence, handle, identify, settle, skip, starts,
 };
 use super::worker::{Abort, Group, Jobs, Worker};
+use crate::db::InboxDatabase;
 use crate::model::{Context, Finished, Retry};
 use crate::wait::backoff;
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Assignment, Disposition, InboxDatabase, Peer, Reply, Source, SourceError};
+use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
 
 use super::demands::SourceChecks;
 use super::prefetch::Prefetch;
 use super::routing;
+use crate::db::InboxDatabase;
 use crate::model::{Context, Route};
 use crate::observe::SourceTracker;
 use crate::wait::backoff;

@@ -5,10 +5,11 @@ use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Delivery, Envelope, InboxDatabase, Settle};
+use inbox_core::{Delivery, Envelope, Settle};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::db::InboxDatabase;
 use crate::model::{
     Context, Job, Receipt, Registered, Route, Stored, Unrouted, handler_of_row, list,
 };

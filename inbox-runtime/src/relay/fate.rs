@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_core::{FailureText, Fate, InboxDatabase, OnDeadLetter, PublishError};
+use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Tried;
+use crate::db::{FailureText, Fate, InboxDatabase};
 use crate::model::{Context, RelayPolicy};
 use crate::observe::{RelayTracker, Step};
 

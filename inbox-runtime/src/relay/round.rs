@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ErrorClass, Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
+use inbox_core::__private::ErrorClass;
 
 use super::fate::{fate, outage, report};
 use super::pace::linger;
 use super::send::{Sending, Tried};
 use super::task::Task;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::db::{Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
 use crate::wait::backoff;
 
 /// The longest pause after a round that has found no broker. It may be only one destination that is down.

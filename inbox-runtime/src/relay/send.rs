@@ -10,9 +10,11 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
-use inbox_core::{Envelope, PublishError, Publisher, Unsent};
+use inbox_core::{Envelope, PublishError, Publisher};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::db::Unsent;
 
 /// How long a round waits for a wave, which is the first message of each line, and for how long it begins new ones.
 const PATIENCE: Duration = Duration::from_secs(1);

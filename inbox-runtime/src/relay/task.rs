@@ -5,16 +5,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{
-    ErrorClass, FailureText, InboxDatabase, Isolation, OutboxRows, Publisher, RoundBegin, Session,
-    Tables, TransactionOptions, application_writes,
-};
+use inbox_core::__private::{ErrorClass, application_writes};
+use inbox_core::{Isolation, Publisher, Tables};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::pace::Pace;
 use super::send::Sender;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
 use crate::model::Context;
 use crate::observe::{Clock, RelayTracker};
 use crate::wait::backoff;

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, InboxDatabase as _, Isolation, Layout,
-    Requisites, Session, Tables, TransactionOptions,
+use inbox_core::{Isolation, Tables};
+use inbox_runtime::InboxDatabase as _;
+use inbox_runtime::testing::storage::{
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Layout, Requisites, Session,
+    TransactionOptions,
 };
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use tokio::task::JoinSet;

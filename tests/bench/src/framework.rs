@@ -113,7 +113,7 @@ pub(crate) async fn memory_broker(setting: &Setting) -> Result<Taken> {
 }
 
 /// Runs it until `done`, and takes the time.
-pub(crate) async fn run<Db: inbox_core::InboxDatabase>(
+pub(crate) async fn run<Db: inbox_runtime::InboxDatabase>(
     inbox: Inbox<Db>,
     work: &Work,
     server: Option<Pid>,

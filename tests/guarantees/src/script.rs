@@ -237,7 +237,7 @@ impl Stage {
     /// # Panics
     ///
     /// When the configuration is refused.
-    pub async fn start<H: Handler>(
+    pub async fn start<H: Handler<Db: InboxDatabase>>(
         pool: &Pool<H::Db>,
         script: Script,
         handler: H,

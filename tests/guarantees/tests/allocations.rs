@@ -12,11 +12,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Claim, ClaimKey, Claimed, Claims, CommitOutcome, Deliveries,
-    Delivery, Disposition, Done, IdSource, InboxDatabase as _, Isolation, Layout, Requisites,
-    Session, Settle, SettleError, SettleToken, Source, SourceError, Tables, TransactionOptions,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, IdSource, Isolation, Settle,
+    SettleError, SettleToken, Source, SourceError, Tables,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
+use inbox_runtime::InboxDatabase as _;
+use inbox_runtime::testing::storage::{
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Layout, Requisites, Session,
+    TransactionOptions,
+};
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};

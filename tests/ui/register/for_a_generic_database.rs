@@ -1,7 +1,7 @@
 #![allow(unused_variables)]
 
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{InboxDatabase, Tx, inbox_handler};
+use inbox_runtime::{InboxDatabase, Tx, inbox_handler};
 use inbox_runtime::Inbox;
 use sqlx::{Postgres};
 

@@ -1,10 +1,10 @@
 #![allow(unused_variables)]
 
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{InboxDatabase, Tx, inbox_handler};
+use inbox_core::{Database, Tx, inbox_handler};
 
 #[inbox_handler(consumer = "billing")]
-async fn charge<DB: InboxDatabase>(order: OrderPlaced, tx: &mut Tx<DB>) -> Outcome {
+async fn charge<DB: Database>(order: OrderPlaced, tx: &mut Tx<DB>) -> Outcome {
     Ok(())
 }
 

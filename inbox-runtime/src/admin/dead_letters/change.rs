@@ -1,13 +1,14 @@
 //! What replay and discard share: finding an entry, and claiming its message.
 
-use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, DeadLetterEntry, Envelope, Existing, InboxDatabase, Session,
-};
+use inbox_core::Envelope;
 
 use super::store::DeadLetters;
 use crate::admin::access::{CLAIM_TIMEOUT, limited};
 use crate::admin::error::{OperatorError, Subject};
 use crate::connection::STATEMENT_LIMIT;
+use crate::db::{
+    Claim, ClaimKey, Claimed, Claims, DeadLetterEntry, Existing, InboxDatabase, Session,
+};
 
 impl<Db: InboxDatabase> DeadLetters<Db> {
     /// An entry as it is now, before a transaction is begun to change it.

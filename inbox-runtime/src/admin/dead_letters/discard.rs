@@ -1,11 +1,10 @@
 //! Deletes a dead letter.
 
-use inbox_core::{ClaimKey, DeadLetterEntry, InboxDatabase, Session};
-
 use super::change::log;
 use super::store::DeadLetters;
 use crate::admin::access::{check_name, commit};
 use crate::admin::error::{OperatorError, Subject};
+use crate::db::{ClaimKey, DeadLetterEntry, InboxDatabase, Session};
 
 /// What was discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]

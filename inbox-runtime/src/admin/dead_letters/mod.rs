@@ -63,7 +63,9 @@ pub use replay_all::{ReplayTotals, ReplayedPage};
 pub use store::DeadLetters;
 
 #[doc(no_inline)]
-pub use inbox_core::{
+pub use crate::db::{
     DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason, DeadLetterState,
-    InvalidDocument, StoredDeadLetter, UnknownReason,
+    StoredDeadLetter, UnknownReason,
 };
+#[doc(no_inline)]
+pub use inbox_core::InvalidDocument;

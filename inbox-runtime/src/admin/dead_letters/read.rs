@@ -1,9 +1,8 @@
 //! Lists, counts and shows dead letters.
 
-use inbox_core::{DeadLetterEntry, DeadLetterQuery, InboxDatabase, StoredDeadLetter};
-
 use super::store::DeadLetters;
 use crate::admin::error::OperatorError;
+use crate::db::{DeadLetterEntry, DeadLetterQuery, InboxDatabase, StoredDeadLetter};
 
 /// Some dead letters, in the order of the query.
 #[derive(Debug, Clone, PartialEq, Eq)]

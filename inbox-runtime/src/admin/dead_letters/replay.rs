@@ -1,12 +1,11 @@
 //! Queues a dead letter to be processed again.
 
-use inbox_core::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
-
 use super::change::log;
 use super::store::DeadLetters;
 use crate::admin::access::{check_name, commit};
 use crate::admin::error::{OperatorError, Subject};
 use crate::connection::release;
+use crate::db::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
 
 /// The result of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

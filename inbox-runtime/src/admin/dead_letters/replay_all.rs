@@ -1,12 +1,11 @@
 //! Replays every dead letter that matches a query.
 
-use inbox_core::{DeadLetterOrder, DeadLetterQuery, InboxDatabase};
-
 use super::replay::{Force, Replay};
 use super::store::DeadLetters;
 use crate::admin::access::check_name;
 use crate::admin::error::OperatorError;
 use crate::connection::release;
+use crate::db::{DeadLetterOrder, DeadLetterQuery, InboxDatabase};
 
 /// The running totals of [`DeadLetters::replay_all`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

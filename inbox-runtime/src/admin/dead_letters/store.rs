@@ -3,11 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use inbox_core::{InboxDatabase, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
 
 use crate::admin::access::Access;
 use crate::admin::error::OperatorError;
+use crate::db::InboxDatabase;
 
 /// The dead letters of an inbox: to look at, to replay and to discard.
 ///

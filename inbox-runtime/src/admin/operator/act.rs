@@ -2,16 +2,15 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_core::{
-    FailureText, InboxDatabase, OutboxSize, ReplayRequest, ReportRows, Selection, Sleepers,
-};
-
 use super::done::Done;
 use super::filter::Filter;
 use super::handle::Operator;
 use crate::admin::access::check_name;
 use crate::admin::dead_letters::Replay;
 use crate::admin::error::OperatorError;
+use crate::db::{
+    FailureText, InboxDatabase, OutboxSize, ReplayRequest, ReportRows, Selection, Sleepers,
+};
 use crate::maintenance::reports::ActReport;
 
 /// How long it is kept who did what.

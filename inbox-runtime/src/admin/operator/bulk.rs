@@ -2,14 +2,13 @@
 
 use std::time::SystemTime;
 
-use inbox_core::{Expiring, InboxDatabase, Sleepers, SurveyRows};
-
 use super::done::Done;
 use super::filter::Filter;
 use super::handle::Operator;
 use crate::admin::access::{commit, limited};
 use crate::admin::error::{OperatorError, Subject};
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT};
+use crate::db::{Expiring, InboxDatabase, Sleepers, SurveyRows};
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::maintenance::reports::Retentions;
 use crate::model::PurgePolicy;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::{DeadLetterQuery, DeadLetterReason};
+use crate::db::{DeadLetterQuery, DeadLetterReason};
 
 /// All conditions hold together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,11 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{
-    ClaimKey, DeadLetterEntry, Ended, Filed, Finding, InboxDatabase, OutboxEntry, OutboxState,
-    Report, ReportRows, Requisites, Scan, Selection, Sleepers, StoredEntry, SurveyRows, Tables,
-    WaitingEntry,
-};
+use inbox_core::Tables;
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
@@ -16,6 +12,11 @@ use crate::admin::dead_letters::DeadLetters;
 use crate::admin::error::OperatorError;
 use crate::admin::outbox::Outbox;
 use crate::admin::stored::StoredMessages;
+use crate::db::{
+    ClaimKey, DeadLetterEntry, Ended, Filed, Finding, InboxDatabase, OutboxEntry, OutboxState,
+    Report, ReportRows, Requisites, Scan, Selection, Sleepers, StoredEntry, SurveyRows,
+    WaitingEntry,
+};
 use crate::maintenance::inspect;
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::Survey;

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use inbox_core::{Filed, InboxDatabase, SurveyRows};
-
 use super::handle::Operator;
 use crate::admin::error::OperatorError;
+use crate::db::{Filed, InboxDatabase, SurveyRows};
 use crate::maintenance::reports::{ActReport, Figures, ProcessReport, Survey};
 use crate::model::list;
 

@@ -88,4 +88,4 @@ pub use stopped::StoppedPage;
 pub use store::StoredMessages;
 
 #[doc(no_inline)]
-pub use inbox_core::{ReplayRecord, ReplayRequest, Selection, StoppedAggregate};
+pub use crate::db::{ReplayRecord, ReplayRequest, Selection, StoppedAggregate};

@@ -3,15 +3,14 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{
-    Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Selection,
-    Session,
-};
-
 use super::progress::Progress;
 use super::store::StoredMessages;
 use crate::admin::access::{LONGEST_NAME, check_name, check_text, commit};
 use crate::admin::error::{OperatorError, Subject};
+use crate::db::{
+    Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Selection,
+    Session,
+};
 
 /// How many messages one transaction queues.
 const BATCH_SIZE: usize = 500;

@@ -1,11 +1,10 @@
 //! Lists, resumes and skips the dead heads that hold up their aggregates.
 
-use inbox_core::{InboxDatabase, Session, StoppedAggregate};
-
 use super::store::StoredMessages;
 use crate::admin::access::{check_name, commit};
 use crate::admin::dead_letters::Replay;
 use crate::admin::error::{OperatorError, Subject};
+use crate::db::{InboxDatabase, Session, StoppedAggregate};
 
 const PAGE_SIZE: usize = 50;
 

@@ -2,12 +2,13 @@
 
 use std::fmt;
 
-use inbox_core::{InboxDatabase, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
 
 use crate::admin::access::Access;
 use crate::admin::dead_letters::DeadLetters;
 use crate::admin::error::OperatorError;
+use crate::db::InboxDatabase;
 
 /// The stored messages of an inbox: to resume or skip where an aggregate is stopped, and to replay.
 ///

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use inbox_core::{IdFrom, InboxDatabase, Peer};
+use inbox_core::{IdFrom, Peer};
 
 use crate::config::values::Config;
+use crate::db::InboxDatabase;
 use crate::model::{list, listens_to, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {

@@ -5,10 +5,11 @@ mod handlers;
 mod limits;
 mod sources;
 
-use inbox_core::{HandlerSpec, InboxDatabase};
+use inbox_core::HandlerSpec;
 
 use self::sources::SourceFacts;
 use super::values::Config;
+use crate::db::InboxDatabase;
 use crate::model::{PurgePolicy, list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {

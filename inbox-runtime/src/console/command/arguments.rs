@@ -3,9 +3,10 @@
 use std::time::SystemTime;
 
 use clap::{Args, Parser, Subcommand};
-use inbox_core::{Selection, Tables};
+use inbox_core::Tables;
 
 use crate::admin::operator::Filter;
+use crate::db::Selection;
 
 /// Finds out why messages are stuck, and puts it right. Begin with `inbox status`.
 #[derive(Debug, Parser)]

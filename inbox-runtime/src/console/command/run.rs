@@ -5,9 +5,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_core::{
-    BoxError, DeadLetterState, Envelope, InboxDatabase, Severity, Sleepers, migrations,
-};
+use inbox_core::{BoxError, Envelope};
 use indicatif::{ProgressBar, ProgressStyle};
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Pool};
@@ -18,6 +16,7 @@ use super::screen::{Screen, complain, consents, write};
 use crate::admin::operator::{Act, Operator};
 use crate::console::page::Dashboard;
 use crate::console::{readable, sheets};
+use crate::db::{DeadLetterState, InboxDatabase, Severity, Sleepers, migrations};
 use crate::maintenance::migrate_tables;
 use crate::signal::shutdown_signal;
 

@@ -3,11 +3,12 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};
-use inbox_core::{InboxDatabase, with_causes};
+use inbox_core::__private::with_causes;
 
 use super::arguments::{Arguments, Verb};
 use super::run::run;
 use super::screen::{complain, write};
+use crate::db::InboxDatabase;
 
 /// What was asked for.
 #[derive(Debug)]

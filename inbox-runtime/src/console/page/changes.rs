@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse as _, Redirect, Response};
-use inbox_core::{InboxDatabase, Sleepers};
 use maud::html;
 
 use super::parts::frame;
 use super::view::{Params, Problem, Visit};
 use crate::admin::operator::{Act, Operator};
 use crate::console::readable::line;
+use crate::db::{InboxDatabase, Sleepers};
 
 /// How long the browser waits for an act. A longer one goes on by itself, and the page shows when it has ended.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{Html, IntoResponse as _, Response};
 use axum::routing::get;
-use inbox_core::{InboxDatabase, Tables};
+use inbox_core::Tables;
 use maud::html;
 use sqlx::Pool;
 use tokio::net::TcpListener;
@@ -24,6 +24,7 @@ use super::views::show;
 use crate::admin::OperatorError;
 use crate::admin::operator::Operator;
 use crate::console::readable::line;
+use crate::db::InboxDatabase;
 
 const LARGEST_FORM: usize = 16 << 10;
 

@@ -36,7 +36,7 @@ impl Params {
         Ok(Filter {
             consumer: text("consumer"),
             source: text("source"),
-            reason: reason.map_err(|error: inbox_core::UnknownReason| {
+            reason: reason.map_err(|error: crate::db::UnknownReason| {
                 Problem(StatusCode::BAD_REQUEST, error.to_string())
             })?,
             message_type: text("type"),
@@ -87,6 +87,6 @@ impl From<OperatorError> for Problem {
             | OperatorError::Unconfirmed { .. } => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::CONFLICT,
         };
-        Self(status, inbox_core::with_causes(&error))
+        Self(status, inbox_core::__private::with_causes(&error))
     }
 }

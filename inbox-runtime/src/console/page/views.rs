@@ -1,7 +1,7 @@
 //! What is shown: each view as its title and its content.
 
 use axum::http::StatusCode;
-use inbox_core::{DeadLetterReason, DeadLetterState, Envelope, InboxDatabase, Sleepers};
+use inbox_core::Envelope;
 use maud::{Markup, html};
 
 use super::chart::{chart, legend};
@@ -11,6 +11,7 @@ use crate::admin::operator::{ActReport, Filter, Operator};
 use crate::console::readable::{self, line, lines};
 use crate::console::sheet::Cell;
 use crate::console::sheets;
+use crate::db::{DeadLetterReason, DeadLetterState, InboxDatabase, Sleepers};
 
 /// How many rows a list has.
 const ROWS: u32 = 50;

@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{TableSize, Unfinished};
 use tokio::sync::Semaphore;
 
 use super::catalog::{self as m, CONSUMER, SOURCE, SYSTEM, TABLE};
 use super::instruments::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use crate::db::{TableSize, Unfinished};
 use crate::observe::event::Event;
 
 /// Whether it is worth reading a clock.

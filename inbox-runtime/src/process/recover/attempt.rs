@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{DeadLetterReason, ErrorClass, HandlerError, InboxDatabase, Peer};
+use inbox_core::__private::ErrorClass;
+use inbox_core::{HandlerError, Peer};
 
 use super::park::{park, wait};
 use super::{dead_letter, pause};
+use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::model::{Outcome, Registered, Retry, Spent};
 use crate::observe::{Event, TOO_LONG};
 use crate::process::worker::{Failure, FailureKind, Member, Worker, guarded, statement};

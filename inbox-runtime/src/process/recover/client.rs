@@ -1,7 +1,8 @@
 //! A client acts on what it is told, so its message must not run later: no attempt, no parking, no dead letter.
 
-use inbox_core::{HandlerError, InboxDatabase, Reply};
+use inbox_core::{HandlerError, Reply};
 
+use crate::db::InboxDatabase;
 use crate::model::{Job, Retry};
 use crate::observe::Event;
 use crate::process::worker::{Barred, Failure, FailureKind, send_back};

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use inbox_core::{
-    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, HandlerSpec,
-    IdFrom, IdProblem, InboxDatabase, Known, MessageId, OnDeadLetter, Peer, Reply, Session,
-};
+use inbox_core::{HandlerSpec, IdFrom, IdProblem, MessageId, OnDeadLetter, Peer, Reply};
 
 use super::pause::{unless_for_another_version, unless_paused};
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
+use crate::db::{
+    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, InboxDatabase,
+    Known, Session,
+};
 use crate::model::{Context, Finished, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Event;
 use crate::process::worker::{

@@ -2,10 +2,11 @@
 //!
 //! The claims of a transaction are committed together or not at all, so one stands for all.
 
-use inbox_core::{FailureText, FoundClaim, InboxDatabase, Peer, Reply, Session};
+use inbox_core::{Peer, Reply};
 
 use super::dead_letter;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{FailureText, FoundClaim, InboxDatabase, Session};
 use crate::model::{Finished, Outcome, Retry};
 use crate::process::worker::{Group, Worker, send_back, statement};
 

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use inbox_core::{DeadLetterReason, ErrorClass, FoundClaim, InboxDatabase, Peer};
+use inbox_core::__private::ErrorClass;
+use inbox_core::Peer;
 
 use super::park::wait;
 use super::{attempt, client, dead_letter, doubt, pause, witness};
+use crate::db::{DeadLetterReason, FoundClaim, InboxDatabase};
 use crate::model::{Job, Outcome, Registered, Retry, place};
 use crate::process::worker::{Failure, FailureKind, Group, Member, Worker};
 use crate::wait::backoff::{self, LASTING};

@@ -12,9 +12,10 @@ mod witness;
 
 use std::time::Instant;
 
-use inbox_core::{FailureText, FoundClaim, InboxDatabase, Peer};
+use inbox_core::Peer;
 
 pub(super) use self::dead_letter::{other_payload, refuse};
+use crate::db::{FailureText, FoundClaim, InboxDatabase};
 use crate::model::{Outcome, Retry};
 use crate::process::worker::{Abort, Barred, Group, Worker};
 

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{InboxDatabase, Session, WaitingMessage};
-
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
+use crate::db::{InboxDatabase, Session, WaitingMessage};
 use crate::model::{Finished, Outcome, Registered, Retry};
 use crate::process::worker::{Barred, Member, Worker, report_collision, statement, storing};
 

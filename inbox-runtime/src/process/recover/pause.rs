@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{FailureText, InboxDatabase};
-
+use crate::db::{FailureText, InboxDatabase};
 use crate::model::{Context, Job, Registered, Retry, RetryPolicy};
 use crate::wait::backoff::PAUSED_IN_THE_DATABASE;
 

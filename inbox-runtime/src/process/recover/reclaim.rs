@@ -2,8 +2,9 @@
 //!
 //! So it is never both that and processed, whatever other processes do with its copies.
 
-use inbox_core::{Claim, ClaimKey, Claimed, Envelope, InboxDatabase, Session};
+use inbox_core::Envelope;
 
+use crate::db::{Claim, ClaimKey, Claimed, InboxDatabase, Session};
 use crate::model::{Registered, Retry};
 use crate::process::worker::{Member, Worker, statement};
 

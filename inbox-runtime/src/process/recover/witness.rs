@@ -1,9 +1,9 @@
 //! Did the network break a connection, or the message? A second connection, open during the same run, can tell.
 
-use inbox_core::InboxDatabase;
 use sqlx::{ConnectOptions as _, Connection as _};
 
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::InboxDatabase;
 use crate::model::Job;
 use crate::process::worker::Worker;
 

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Claim, Claims, InboxDatabase, Session};
 use smallvec::SmallVec;
 
 use super::identify::{Work, gather, lingers_until};
+use crate::db::{Claim, Claims, InboxDatabase, Session};
 use crate::process::worker::{Answers, Group, Member, State, Worker};
 
 /// Gives the worker its next group, if one is complete and may be claimed as `current` ends.

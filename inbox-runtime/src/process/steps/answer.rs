@@ -2,8 +2,9 @@
 //!
 //! The commit writes the answer into the claim. So after a crash there are both, or neither.
 
-use inbox_core::{InboxDatabase, Peer, Reply, Response};
+use inbox_core::{Peer, Reply, Response};
 
+use crate::db::InboxDatabase;
 use crate::model::{Job, Retry};
 use crate::process::worker::{Failure, Group, Worker, send_back, statement};
 

@@ -4,10 +4,11 @@
 
 use std::time::Instant;
 
-use inbox_core::{Counted, InboxDatabase, Isolation, Peer, Session};
+use inbox_core::{Isolation, Peer};
 
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
+use crate::db::{Counted, InboxDatabase, Session};
 use crate::model::Retry;
 use crate::observe::Step;
 use crate::process::worker::{Abort, Barred, Group, Worker, guarded, statement};

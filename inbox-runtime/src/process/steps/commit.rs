@@ -4,11 +4,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use inbox_core::{CommitOutcome, InboxDatabase, Session};
-
 use super::ahead::{NextClaims, hand_over, look_ahead};
 use super::fence::{Fence, done_rows};
 use crate::connection::timed_out;
+use crate::db::{CommitOutcome, InboxDatabase, Session};
 use crate::model::Finished;
 use crate::observe::Step;
 use crate::process::worker::{Abort, Group, Worker, lease_lost};

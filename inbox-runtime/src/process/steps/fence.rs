@@ -3,13 +3,13 @@
 //! The database runs the proof right before COMMIT, which does not happen if it fails (the core's `db/*/commit.rs`).
 //! Here is what has to be proven, and what each answer says about the handler.
 
-use inbox_core::{
-    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Isolation, Lease, Response,
-    Session,
-};
+use inbox_core::{Isolation, Response};
 use smallvec::SmallVec;
 
 use super::answer;
+use crate::db::{
+    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Lease, Session,
+};
 use crate::model::Stored;
 use crate::process::worker::{Failure, FailureKind, Group};
 

@@ -2,11 +2,13 @@
 //!
 //! A crash here rolls back claim and effect together.
 
-use inbox_core::{ErrorClass, InboxDatabase, Incoming, Response, Session};
+use inbox_core::__private::ErrorClass;
+use inbox_core::{Incoming, Response};
 use tracing::{Instrument as _, Span};
 
 use super::answer;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{InboxDatabase, Session};
 use crate::model::{Context, Registered, Retry};
 use crate::observe::Step;
 use crate::process::worker::{

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{InboxDatabase, MessageId};
+use inbox_core::MessageId;
 use smallvec::SmallVec;
 
+use crate::db::InboxDatabase;
 use crate::model::{Context, Job, Registered, Status, Unrouted};
 use crate::process::worker::{Group, Member, Refusal, State, Worker};
 use crate::wait::Taken;

@@ -4,8 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{InboxDatabase, Peer};
+use inbox_core::Peer;
 
+use crate::db::InboxDatabase;
 use crate::model::{Job, Retry, Status};
 use crate::process::worker::{Jobs, Worker, nack};
 use crate::wait::backoff::{LASTING, PAUSED, PAUSED_IN_THE_DATABASE};

@@ -1,10 +1,11 @@
 //! Duplicates are skipped, after a look at the claim that exists: is it there, and is it of the same payload?
 
-use inbox_core::{ClaimKey, Existing, InboxDatabase, PayloadHash, Peer, Session};
+use inbox_core::{PayloadHash, Peer};
 
 use super::ahead::{NextClaims, hand_over, look_ahead};
 use super::answer;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{ClaimKey, Existing, InboxDatabase, Session};
 use crate::model::{Context, Finished, Retry};
 use crate::process::worker::{Abort, Group, Worker, infrastructure, report_collision, statement};
 

@@ -3,9 +3,8 @@
 //! A start that never ended makes the message a suspect, and so does its last attempt. A suspect runs exclusively: if
 //! the process dies again, no neighbour is blamed. A redelivery is always alone in its group.
 
-use inbox_core::InboxDatabase;
-
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::InboxDatabase;
 use crate::model::{Finished, Outcome, Retry};
 use crate::process::worker::{Group, Worker, infrastructure, statement};
 

@@ -6,11 +6,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use inbox_core::{
-    Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, MessageId, Received, WaitingMessage,
-};
+use inbox_core::MessageId;
 
 use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
+use crate::db::{Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, Received, WaitingMessage};
 use crate::model::{Job, Registered, Status};
 use crate::process::worker::Refusal;
 

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Aggregate, ErrorClass, InboxDatabase, Known, Session};
+use inbox_core::__private::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::line::{Arrival, Line, Place};
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
+use crate::db::{Aggregate, InboxDatabase, Known, Session};
 use crate::model::{Context, Finished, Job, Retry, Status};
 use crate::observe::Step;
 use crate::process::recover::{other_payload, refuse};

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::{
-    DeadLetterReason, ErrorClass, FailureText, HandlerSpec, IdProblem, InboxDatabase, Session,
-};
+use inbox_core::__private::ErrorClass;
+use inbox_core::{HandlerSpec, IdProblem};
 
+use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
 use crate::model::Retry;
 
 pub(crate) enum Abort<Db: InboxDatabase> {

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{
-    HandlerFuture, IdempotencyKey, InboxDatabase, Incoming, Response, Session, StepAnswer,
-    StepRequest, Steps, StepsTx,
-};
+use inbox_core::__private::{StepAnswer, StepRequest};
+use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, Steps, StepsTx};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::abort::Failure;
 use super::call::{Interrupted, Returned, Unhandled, judge, supervise};
+use crate::db::{InboxDatabase, Session};
 use crate::model::{Context, Registered};
 
 pub(crate) struct Begun<Db: InboxDatabase> {

@@ -5,9 +5,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{CallError, FailureText, InboxDatabase, Response, Session};
+use inbox_core::{CallError, Response};
 
 use super::abort::{Failure, FailureKind};
+use crate::db::{FailureText, InboxDatabase, Session};
 use crate::model::Context;
 
 /// What a handler returns.

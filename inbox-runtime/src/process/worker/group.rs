@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Claim, ClaimKey, Claimed, Counted, InboxDatabase, Incoming, Kept, MessageId};
+use inbox_core::{Incoming, MessageId};
 use smallvec::SmallVec;
 
 use super::abort::Barred;
 use super::report::record;
+use crate::db::{Claim, ClaimKey, Claimed, Counted, InboxDatabase, Kept};
 use crate::model::{Context, Finished, Identity, Job, Outcome, Registered, Retry, Stored};
 use crate::observe::Step;
 use crate::wait::{InFlightGuard, Permit, Taken};

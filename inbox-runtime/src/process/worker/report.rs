@@ -1,8 +1,9 @@
 //! Counts and logs what happens on the way.
 
-use inbox_core::{ClaimKey, FailureText, InboxDatabase, MessageId, Peer, Reply};
+use inbox_core::{MessageId, Peer, Reply};
 
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{ClaimKey, FailureText, InboxDatabase};
 use crate::model::{Context, Finished, Job, Outcome, Retry};
 use crate::observe::Event;
 

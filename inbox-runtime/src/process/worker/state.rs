@@ -7,12 +7,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Claim, Claimed, Claims, ErrorClass, FailureText, InboxDatabase, Session};
+use inbox_core::__private::ErrorClass;
 
 use super::group::{Answers, Group};
 use super::report::{infrastructure, statement};
 use super::unacked::Unacked;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::db::{Claim, Claimed, Claims, FailureText, InboxDatabase, Session};
 use crate::model::{Context, Job, Retry};
 use crate::wait::{Taken, backoff};
 

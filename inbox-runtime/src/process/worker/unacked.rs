@@ -5,9 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::InboxDatabase;
-
 use super::verdicts::ack;
+use crate::db::InboxDatabase;
 use crate::model::{Context, Job};
 
 /// How many jobs may wait for a flush, and for how long.

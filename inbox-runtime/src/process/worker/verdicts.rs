@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{Disposition, InboxDatabase, Settle, SettleToken};
+use inbox_core::{Disposition, Settle, SettleToken};
 use smallvec::SmallVec;
 
+use crate::db::InboxDatabase;
 use crate::model::{Context, Job, Receipt, Route};
 use crate::observe::Step;
 

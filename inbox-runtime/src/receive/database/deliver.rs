@@ -5,9 +5,10 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Capabilities, Delivery, Envelope, InboxDatabase, LeasedMessage, MessageId};
+use inbox_core::{Capabilities, Delivery, Envelope, MessageId};
 
 use super::leases::Leases;
+use crate::db::{InboxDatabase, LeasedMessage};
 use crate::model::{Context, Route, Stored};
 use crate::observe::Step;
 use crate::receive::prefetch::Prefetch;

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use inbox_core::{
-    Disposition, ErrorClass, FailureText, InboxDatabase, Isolation, Lease, LeaseTerms, Session,
-    TransactionOptions, Turn,
-};
+use inbox_core::__private::ErrorClass;
+use inbox_core::{Disposition, Isolation};
 
 use super::deliver::Deliverer;
 use super::leases::Leases;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::db::{FailureText, InboxDatabase, Lease, LeaseTerms, Session, TransactionOptions, Turn};
 use crate::model::{Context, Route, Stored};
 use crate::wait::backoff;
 

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_core::{Disposition, InboxDatabase, Lease, Settle, SettleError, SettleToken};
+use inbox_core::{Disposition, Settle, SettleError, SettleToken};
 
 use super::window::Window;
+use crate::db::{InboxDatabase, Lease};
 use crate::model::{Context, Stored};
 
 /// While the workers have enough to do, a verdict waits so long for others to be written with it.

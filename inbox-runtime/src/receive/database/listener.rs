@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Heard, InboxDatabase};
-
+use crate::db::{Heard, InboxDatabase};
 use crate::model::Context;
 use crate::wait::backoff;
 

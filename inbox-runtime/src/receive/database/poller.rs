@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ConsumerName, ErrorClass, InboxDatabase, StoredRows};
+use inbox_core::__private::ErrorClass;
+use inbox_core::ConsumerName;
 
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::db::{InboxDatabase, StoredRows};
 use crate::model::Context;
 use crate::observe::Clock;
 use crate::wait::backoff;

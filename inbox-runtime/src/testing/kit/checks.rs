@@ -4,12 +4,13 @@ use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use inbox_core::{Envelope, InboxDatabase};
+use inbox_core::Envelope;
 
 use super::inbox::TestInbox;
 use super::message::Outcome;
 use super::process::{Process, or_panic};
 use crate::brokers::MemoryBroker;
+use crate::db::InboxDatabase;
 use crate::observe::Step;
 
 /// How often a message is waited for that is not processed yet.

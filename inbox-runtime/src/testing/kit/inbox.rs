@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, Fate, InboxDatabase, Session, Tables};
+use inbox_core::{Envelope, Tables};
 use sqlx::Pool;
 
 use super::message::{Outcome, Published};
@@ -12,6 +12,7 @@ use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::MemoryBroker;
 use crate::config::InboxBuilder;
+use crate::db::{Fate, InboxDatabase, Session};
 use crate::observe::Monitor;
 
 /// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.

@@ -5,10 +5,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{
-    ClaimKey, DeadLetterReason, Envelope, InboxDatabase, Peer, StatementFault, TestRows,
-    with_causes,
-};
+use inbox_core::__private::{StatementFault, with_causes};
+use inbox_core::{Envelope, Peer};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use tokio::sync::oneshot;
@@ -20,6 +18,7 @@ use super::message::Outcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
+use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, TestRows};
 use crate::inbox::Inbox;
 use crate::model::{Context, Route, list};
 use crate::testing::patience::Patience;

@@ -5,12 +5,13 @@ use std::sync::atomic::AtomicI64;
 use std::thread;
 use std::time::Duration;
 
-use inbox_core::{InboxDatabase, Tables, TestRows};
+use inbox_core::Tables;
 use sqlx::Pool;
 use sqlx::pool::PoolOptions;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::config::InboxBuilder;
+use crate::db::{InboxDatabase, TestRows};
 
 /// More than any test needs; they are opened on demand.
 const CONNECTIONS: u32 = 1000;

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use inbox_core::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, DeadLetterReason, Done,
-    ExistingEntry, FailureText, Layout, Requisites, Session, TransactionOptions,
-};
 use inbox_guarantees::tap::{From, Listener, Tap};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order};
+use inbox_runtime::dead_letters::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
+use inbox_runtime::testing::storage::{
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry, FailureText,
+    Layout, Requisites, Session, TransactionOptions,
+};
 use inbox_runtime::{Envelope, InboxDatabase, MessageId, Tables};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 

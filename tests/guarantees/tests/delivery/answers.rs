@@ -13,7 +13,8 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    HandlerError, Headers, Inbox, MessageId, Monitor, Response, State, Tx, inbox_handler,
+    HandlerError, Headers, Inbox, InboxDatabase, MessageId, Monitor, Response, State, Tx,
+    inbox_handler,
 };
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -37,11 +38,15 @@ fn endpoint() -> Webhook {
 }
 
 impl Api {
-    async fn start<H: Handler>(pool: &Pool<H::Db>, handler: H) -> Self {
+    async fn start<H: Handler<Db: InboxDatabase>>(pool: &Pool<H::Db>, handler: H) -> Self {
         Self::at(endpoint(), pool, handler).await
     }
 
-    async fn at<H: Handler>(endpoint: Webhook, pool: &Pool<H::Db>, handler: H) -> Self {
+    async fn at<H: Handler<Db: InboxDatabase>>(
+        endpoint: Webhook,
+        pool: &Pool<H::Db>,
+        handler: H,
+    ) -> Self {
         let meeting = Arc::new(Barrier::new(2));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/payments", listener.local_addr().unwrap());

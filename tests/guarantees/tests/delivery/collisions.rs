@@ -14,7 +14,8 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters, Replay};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tables, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, State, Tables, Tx,
+    inbox_handler,
 };
 
 /// Another message under the id of an order.
@@ -35,7 +36,11 @@ enum Dispatch {
 impl Dispatch {
     const ALL: [Self; 3] = [Self::Alone, Self::Shared, Self::Batch];
 
-    fn register<H: Handler>(self, builder: InboxBuilder<H::Db>, handler: H) -> InboxBuilder<H::Db> {
+    fn register<H: Handler<Db: InboxDatabase>>(
+        self,
+        builder: InboxBuilder<H::Db>,
+        handler: H,
+    ) -> InboxBuilder<H::Db> {
         match self {
             Self::Alone => builder.register(handler).messages_per_transaction(1),
             Self::Shared => builder

@@ -59,7 +59,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let workers = if <Db as inbox_core::InboxDatabase>::MAX_CONCURRENCY.is_some() { 1 } else { 8 };
+        let workers = if <Db as inbox_runtime::InboxDatabase>::MAX_CONCURRENCY.is_some() { 1 } else { 8 };
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())

@@ -10,8 +10,8 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
+    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId,
+    RetryPolicy, State, Tx, inbox_handler,
 };
 use sqlx::Pool;
 
@@ -38,7 +38,7 @@ impl Calls {
     }
 }
 
-fn inbox_of<H: Handler>(
+fn inbox_of<H: Handler<Db: InboxDatabase>>(
     pool: &Pool<H::Db>,
     source: MemorySource,
     handler: H,

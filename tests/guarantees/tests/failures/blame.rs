@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use inbox_core::ErrorClass::{self, Connection, Other, Outage, Schema, Statement};
+use inbox_core::__private::ErrorClass::{self, Connection, Other, Outage, Schema, Statement};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
@@ -44,7 +44,7 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
 async fn a_failure_names_no_line_of_the_source_of_postgres() {
     let sandbox = Postgres::fresh(1).await;
     let failed = sqlx::raw_sql("TABLE nowhere").execute(&sandbox.pool).await;
-    let text = inbox_core::FailureText::of_error(&failed.unwrap_err());
+    let text = inbox_runtime::testing::storage::FailureText::of_error(&failed.unwrap_err());
     assert!(text.as_str().ends_with("does not exist"), "{text:?}");
 }
 

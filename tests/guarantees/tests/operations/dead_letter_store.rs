@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use inbox_core::{DeadLetter, ExistingEntry, FailureText, Requisites};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
@@ -17,6 +16,7 @@ use inbox_runtime::dead_letters::{
     DeadLetterOrder, DeadLetterPage, DeadLetterQuery, DeadLetterReason, DeadLetterState,
     DeadLetters, Replay,
 };
+use inbox_runtime::testing::storage::{DeadLetter, ExistingEntry, FailureText, Requisites};
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, RetryPolicy, State,
     Tables, Tx, inbox_handler,

@@ -13,7 +13,7 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
-use inbox_runtime::{HandlerError, Inbox, MessageId, Monitor, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Monitor, Tx, inbox_handler};
 use sqlx::Pool;
 use tokio::sync::Barrier;
 
@@ -33,7 +33,11 @@ struct Shop {
 }
 
 impl Shop {
-    async fn open<H: Handler>(pool: Pool<H::Db>, queue: TestQueue, handler: H) -> Self {
+    async fn open<H: Handler<Db: InboxDatabase>>(
+        pool: Pool<H::Db>,
+        queue: TestQueue,
+        handler: H,
+    ) -> Self {
         let inbox = Inbox::builder(pool)
             .source("orders", queue.source())
             .serve(handler)

@@ -169,7 +169,7 @@ impl ByHand for Sqlite {
 /// Returns the migration of a database on one line, with single spaces.
 fn published(folder: &str) -> String {
     let file = format!(
-        "{}/../../inbox-core/migrations/{folder}/0001_inbox.sql",
+        "{}/../../inbox-runtime/migrations/{folder}/0001_inbox.sql",
         env!("CARGO_MANIFEST_DIR")
     );
     let sql = std::fs::read_to_string(file).unwrap();

@@ -1,0 +1,83 @@
+//! What the error numbers of MariaDB and MySQL mean.
+
+use sqlx::mysql::MySqlDatabaseError;
+
+use super::{ErrorClass, classify_driver_error};
+
+pub const ER_DUP_ENTRY: u16 = 1062;
+const ER_LOCK_WAIT_TIMEOUT: u16 = 1205;
+const ER_LOCK_DEADLOCK: u16 = 1213;
+/// There is no XA transaction of that name.
+pub const ER_XAER_NOTA: u16 = 1397;
+const ER_XAER_RMFAIL: u16 = 1399;
+const ER_XA_RBROLLBACK: u16 = 1402;
+const ER_XA_RBTIMEOUT: u16 = 1613;
+const ER_XA_RBDEADLOCK: u16 = 1614;
+
+/// By the error references of both servers. From 1900 on their numbers differ; those here mean nothing on the other
+/// server that a handler's statement meets.
+pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+    use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
+    let Some(number) = number(error) else {
+        return classify_driver_error(error);
+    };
+    match number {
+        ER_LOCK_DEADLOCK | ER_LOCK_WAIT_TIMEOUT => Transient,
+        ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK => Transient,
+        // A row changed since it was read; NOWAIT; a conflict within a replication group.
+        1020 | 3572 | 3101 => Transient,
+        // Out of connections or of an account's quota, of memory, threads, locks, prepared statements, transactions.
+        1040 | 1203 | 1226 | 5 | 1037 | 1041 | 1135 | 1206 | 1461 | 1637 => Outage,
+        // Out of disk, files or auto-increment values; a file that cannot be made, read or written.
+        1021 | 1114 | 23 | 167 | 1467 | 1..=4 | 1004 | 1016 | 1024 | 1026 | 1030 | 1598 => Outage,
+        // A corrupt table or index.
+        1034 | 1194 | 1195 | 1712 | 1877 => Outage,
+        // Shutdown, a cluster that is not ready, read-only after a switchover, KILL QUERY, a password that changed.
+        1053 | 1077 | 1079 | 1047 | 1036 | 1290 | 1836 | 1874 | 1317 | 1045 | 1820 => Outage,
+        // Killed, aborted, idle for too long; a prepared statement that the server has forgotten.
+        1152 | 1154..=1161 | 1184 | 1927 | 3169 | 4031 | 1243 => Connection,
+        // A table changed under the transaction or under a prepared statement.
+        1412 | 1615 => Schema,
+        // A database, table, column, index, routine or definer is missing, also behind a view.
+        1049 | 1146 | 1932 | 1054 | 1176 | 1305 | 1449 | 1356 => Schema,
+        // There are other columns or arguments than the statement expects.
+        1052 | 1136 | 1222 | 1318 | 1364 => Schema,
+        // A privilege is missing.
+        1044 | 1142 | 1143 | 1227 | 1370 => Schema,
+        // This statement exceeds sort_buffer_size, max_allowed_packet or the row size each time.
+        1038 | 1153 | 1301 | 1118 => Statement,
+        // A value that does not fit, a CHECK on MySQL; what XA refuses, such as a COMMIT.
+        1265 | 1366 | 3819 | ER_XAER_RMFAIL => Statement,
+        // Too many rows, a bad value, a constraint.
+        _ if matches!(sqlstate_class(error), Some("21" | "22" | "23")) => Statement,
+        // SIGNAL, syntax, a statement's time limit, no partition for this row.
+        _ => Other,
+    }
+}
+
+#[must_use]
+pub fn is_known_rollback(error: &sqlx::Error) -> bool {
+    is_aborted(error) || matches!(number(error), Some(ER_LOCK_DEADLOCK | ER_XAER_NOTA))
+}
+
+/// Whether the XA transaction can only be rolled back.
+#[must_use]
+pub fn is_aborted(error: &sqlx::Error) -> bool {
+    matches!(
+        number(error),
+        Some(ER_XAER_RMFAIL | ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK)
+    )
+}
+
+#[must_use]
+pub fn number(error: &sqlx::Error) -> Option<u16> {
+    from_server(error).map(MySqlDatabaseError::number)
+}
+
+fn sqlstate_class(error: &sqlx::Error) -> Option<&str> {
+    from_server(error)?.code()?.get(..2)
+}
+
+fn from_server(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
+    error.as_database_error()?.try_downcast_ref()
+}

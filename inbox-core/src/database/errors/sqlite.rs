@@ -1,0 +1,78 @@
+//! What SQLite's result codes mean.
+
+use super::{ErrorClass, classify_driver_error};
+
+pub const ERROR: i32 = 1;
+const PERM: i32 = 3;
+const BUSY: i32 = 5;
+const LOCKED: i32 = 6;
+const NOMEM: i32 = 7;
+pub const READONLY: i32 = 8;
+const IOERR: i32 = 10;
+const CORRUPT: i32 = 11;
+const FULL: i32 = 13;
+const CANTOPEN: i32 = 14;
+const PROTOCOL: i32 = 15;
+const SCHEMA: i32 = 17;
+const TOOBIG: i32 = 18;
+const CONSTRAINT: i32 = 19;
+const MISMATCH: i32 = 20;
+const NOLFS: i32 = 22;
+const NOTADB: i32 = 26;
+const CONSTRAINT_COMMITHOOK: i32 = 531;
+
+/// SQLite has one code for all that it cannot compile. These words, which it never translates, blame the schema.
+const OF_THE_SCHEMA: [&str; 7] = [
+    "no such table",
+    "no such column",
+    "no such index",
+    "has no column named",
+    "values were supplied",
+    "ambiguous column name",
+    "ON CONFLICT clause does not match",
+];
+
+/// By SQLite's list of result codes.
+pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+    use ErrorClass::{Other, Outage, Schema, Statement, Transient};
+    let says = |words| error.to_string().contains(words);
+    match result_code(error) {
+        // PROTOCOL is a race for the lock of the write-ahead log.
+        Some(BUSY | LOCKED | PROTOCOL) => Transient,
+        // Memory, the disk, the file.
+        Some(NOMEM | FULL | NOLFS | IOERR | CANTOPEN | PERM | CORRUPT | NOTADB) => Outage,
+        Some(SCHEMA) => Schema,
+        Some(ERROR) if OF_THE_SCHEMA.into_iter().any(says) => Schema,
+        // A read-only file fails at the claim, so READONLY is a handler's own doing.
+        Some(CONSTRAINT | TOOBIG | MISMATCH | READONLY) => Statement,
+        Some(_) => Other,
+        None => match error {
+            // There is no wire that could break: the driver objects to a statement.
+            sqlx::Error::Protocol(_) => Statement,
+            // A type belongs to the value here, not to the column, so a wrong one proves nothing about the schema.
+            sqlx::Error::ColumnDecode { .. } => ErrorClass::Connection,
+            _ => classify_driver_error(error),
+        },
+    }
+}
+
+/// These roll back, or leave the transaction open for our rollback. An I/O error proves nothing.
+#[must_use]
+pub fn is_known_rollback(error: &sqlx::Error) -> bool {
+    matches!(result_code(error), Some(BUSY | LOCKED | FULL | CONSTRAINT))
+}
+
+#[must_use]
+pub fn is_from_commit_hook(error: &sqlx::Error) -> bool {
+    extended_code(error) == Some(CONSTRAINT_COMMITHOOK)
+}
+
+/// The primary result code.
+#[must_use]
+pub fn result_code(error: &sqlx::Error) -> Option<i32> {
+    Some(extended_code(error)? & 0xff)
+}
+
+fn extended_code(error: &sqlx::Error) -> Option<i32> {
+    error.as_database_error()?.code()?.parse().ok()
+}

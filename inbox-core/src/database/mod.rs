@@ -1,0 +1,59 @@
+//! The little that a handler's transaction needs to know about each database. All other SQL is in `inbox-runtime`.
+
+pub mod errors;
+#[cfg(feature = "mysql")]
+mod mysql;
+pub(crate) mod outbox;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+
+use errors::ErrorClass;
+use outbox::OutboxRow;
+
+/// A database that handlers can run on: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
+///
+/// Use it as a bound in code that is generic over [`Tx`](crate::Tx). The trait is sealed.
+///
+/// ```
+/// use inbox_core::{Database, Tx};
+///
+/// async fn announce<Db: Database>(tx: &mut Tx<Db>, order: i64) -> Result<(), sqlx::Error> {
+///     tx.publish("orders", &order).await?;
+///     Ok(())
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot hold an inbox",
+    label = "not a database of sqlx 0.9, or its feature of this framework is off",
+    note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
+    note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
+)]
+pub trait Database: sqlx::Database + Backend {}
+
+/// The methods of [`Database`], which are not public API.
+pub trait Backend: sqlx::Database {
+    /// Classifies an error by its code.
+    fn classify(error: &sqlx::Error) -> ErrorClass;
+
+    /// Returns `true` if a handler's statement may change the session beyond its transaction.
+    ///
+    /// Databases whose sessions are cleaned up after every transaction return `false`.
+    #[must_use]
+    fn may_outlive_transaction(_sql: &str) -> bool {
+        false
+    }
+
+    /// Quotes an identifier.
+    #[must_use]
+    fn quoted(name: &str) -> String {
+        format!("\"{}\"", name.replace('"', "\"\""))
+    }
+
+    /// Inserts a row into the outbox and returns the number of rows inserted.
+    fn insert_outbox_row(
+        conn: &mut Self::Connection,
+        row: &OutboxRow<'_>,
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
+}

@@ -1,0 +1,38 @@
+//! [`Database`] for PostgreSQL.
+
+use sqlx::{AssertSqlSafe, PgConnection, Postgres};
+
+use super::errors::{self, ErrorClass};
+use super::outbox::{OutboxRow, channel};
+use super::{Backend, Database};
+
+impl Database for Postgres {}
+
+impl Backend for Postgres {
+    fn classify(error: &sqlx::Error) -> ErrorClass {
+        errors::postgres::classify(error)
+    }
+
+    async fn insert_outbox_row(conn: &mut PgConnection, row: &OutboxRow<'_>) -> sqlx::Result<u64> {
+        let mut sql = row.insert_sql(
+            "$1, $2, $3, $4, $5",
+            "now() + $6 * interval '1 microsecond'",
+        );
+        if row.target.notifies {
+            sql += &format!(
+                " RETURNING pg_notify('{}', '')",
+                channel(&row.target.outbox.plain)
+            );
+        }
+        let mut insert = sqlx::query(AssertSqlSafe(sql))
+            .bind(row.message_id)
+            .bind(row.destination)
+            .bind(row.ordering_key)
+            .bind(row.headers)
+            .bind(row.payload);
+        if let Some(microseconds) = row.delay_microseconds {
+            insert = insert.bind(microseconds);
+        }
+        Ok(insert.execute(conn).await?.rows_affected())
+    }
+}

@@ -1,0 +1,43 @@
+//! [`Database`] for SQLite.
+
+use sqlx::{AssertSqlSafe, Sqlite, SqliteConnection};
+
+use super::errors::{self, ErrorClass};
+use super::outbox::OutboxRow;
+use super::{Backend, Database};
+
+/// A statement needs one of these words to change the connection; triggers and built-in functions cannot.
+const DIRTYING_WORDS: [&[u8]; 5] = [b"pragma", b"attach", b"detach", b"temp", b"load_extension"];
+
+impl Database for Sqlite {}
+
+impl Backend for Sqlite {
+    fn classify(error: &sqlx::Error) -> ErrorClass {
+        errors::sqlite::classify(error)
+    }
+
+    fn may_outlive_transaction(text: &str) -> bool {
+        DIRTYING_WORDS.iter().any(|word| {
+            let mut parts = text.as_bytes().windows(word.len());
+            parts.any(|part| part.eq_ignore_ascii_case(word))
+        })
+    }
+
+    async fn insert_outbox_row(
+        conn: &mut SqliteConnection,
+        row: &OutboxRow<'_>,
+    ) -> sqlx::Result<u64> {
+        let due = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6))";
+        let sql = row.insert_sql("$1, $2, $3, $4, $5", due);
+        let mut insert = sqlx::query(AssertSqlSafe(sql))
+            .bind(row.message_id)
+            .bind(row.destination)
+            .bind(row.ordering_key)
+            .bind(row.headers)
+            .bind(row.payload);
+        if let Some(microseconds) = row.delay_microseconds {
+            insert = insert.bind(microseconds);
+        }
+        Ok(insert.execute(conn).await?.rows_affected())
+    }
+}

@@ -1,0 +1,363 @@
+//! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use sqlx::{Database, Either};
+use sqlx_core::transaction::TransactionManager;
+
+/// What a driver yields: rows, and the end of each statement.
+type Replies<'c, Db> =
+    BoxStream<'c, sqlx::Result<Either<<Db as Database>::QueryResult, <Db as Database>::Row>>>;
+
+/// What sqlx can do for each concrete database, but not for a generic one without a long list of bounds.
+pub trait Driver: Database {
+    /// Sends one or more statements as plain text.
+    fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self>;
+
+    /// Sends one statement with parameters.
+    fn send_query<'c>(conn: &'c mut Self::Connection, query: Query<'_, Self>) -> Replies<'c, Self>;
+
+    /// How many rows a statement changed.
+    fn rows_affected(result: &Self::QueryResult) -> u64;
+
+    /// A column of text or bytes.
+    fn column_bytes(row: &Self::Row, column: usize) -> sqlx::Result<Option<Vec<u8>>>;
+
+    /// A column of 32 or 64 bits.
+    fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>>;
+}
+
+/// Implements [`Driver`]. `$adapt` rewrites a [`Query`] for a server that cannot take it as it is.
+macro_rules! driver {
+    ($db:ty, $adapt:expr) => {
+        impl Driver for $db {
+            fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self> {
+                sqlx::Executor::fetch_many(conn, sqlx::raw_sql(sqlx::AssertSqlSafe(text)))
+            }
+
+            fn send_query<'c>(
+                conn: &'c mut Self::Connection,
+                query: Query<'_, Self>,
+            ) -> Replies<'c, Self> {
+                let query = $adapt(query);
+                let mut bound = sqlx::query(sqlx::AssertSqlSafe(query.text));
+                for value in query.values {
+                    bound = match value {
+                        Value::Id(text) | Value::Text(text) => bound.bind(text),
+                        Value::Bytes(bytes) => bound.bind(bytes),
+                        Value::Integer(number) => bound.bind(number),
+                    };
+                }
+                sqlx::Executor::fetch_many(conn, bound.persistent(query.is_cached))
+            }
+
+            fn rows_affected(result: &Self::QueryResult) -> u64 {
+                result.rows_affected()
+            }
+
+            fn column_bytes(row: &Self::Row, column: usize) -> sqlx::Result<Option<Vec<u8>>> {
+                sqlx::Row::try_get_unchecked(row, column)
+            }
+
+            fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>> {
+                let value = sqlx::Row::try_get_raw(row, column)?;
+                if <i64 as sqlx::Type<Self>>::compatible(&sqlx::ValueRef::type_info(&value)) {
+                    return sqlx::Row::try_get(row, column);
+                }
+                let narrow: Option<i32> = sqlx::Row::try_get(row, column)?;
+                Ok(narrow.map(i64::from))
+            }
+        }
+    };
+}
+
+#[cfg(feature = "postgres")]
+driver!(sqlx::Postgres, std::convert::identity);
+#[cfg(feature = "sqlite")]
+driver!(sqlx::Sqlite, std::convert::identity);
+#[cfg(feature = "mysql")]
+driver!(sqlx::MySql, Query::for_mysql);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Value<'a> {
+    Id(Option<&'a str>),
+    Text(Option<&'a str>),
+    Bytes(Option<&'a [u8]>),
+    Integer(i64),
+}
+
+/// A statement and the values of its parameters `$1`, `$2`, ...
+///
+/// The text is made of checked names and numbers only. The driver keeps it prepared, keyed by that text.
+pub struct Query<'a, Db> {
+    text: String,
+    values: Vec<Value<'a>>,
+    is_cached: bool,
+    db: PhantomData<fn() -> Db>,
+}
+
+/// Without the values: payloads are among them.
+impl<Db> fmt::Debug for Query<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query")
+            .field("text", &self.text)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a, Db: Driver> Query<'a, Db> {
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            values: Vec::new(),
+            is_cached: true,
+            db: PhantomData,
+        }
+    }
+
+    /// Binds a message id or a consumer name, which are compared as bytes.
+    pub(super) fn id(self, id: impl Into<Option<&'a str>>) -> Self {
+        self.bind(Value::Id(id.into()))
+    }
+
+    pub(super) fn text(self, text: impl Into<Option<&'a str>>) -> Self {
+        self.bind(Value::Text(text.into()))
+    }
+
+    pub(super) fn bytes(self, bytes: &'a [u8]) -> Self {
+        self.bind(Value::Bytes(Some(bytes)))
+    }
+
+    /// Binds a number; one that is too large becomes the largest.
+    pub(super) fn integer(self, number: impl TryInto<i64>) -> Self {
+        self.bind(Value::Integer(number.try_into().unwrap_or(i64::MAX)))
+    }
+
+    fn bind(mut self, value: Value<'a>) -> Self {
+        self.values.push(value);
+        self
+    }
+
+    /// Does not keep the statement prepared.
+    pub(super) const fn uncached(mut self) -> Self {
+        self.is_cached = false;
+        self
+    }
+
+    /// Runs it and returns how many rows it changed.
+    pub(super) async fn execute(self, conn: &mut Db::Connection) -> sqlx::Result<u64> {
+        let answers = Answers::<Db>::read(Db::send_query(conn, self)).await;
+        answers.error.map_or(Ok(answers.rows_affected), Err)
+    }
+
+    pub(super) async fn all(self, conn: &mut Db::Connection) -> sqlx::Result<Vec<Row<Db>>> {
+        Answers::read(Db::send_query(conn, self)).await.into_rows()
+    }
+
+    pub(super) async fn optional(self, conn: &mut Db::Connection) -> sqlx::Result<Option<Row<Db>>> {
+        Ok(self.all(conn).await?.pop())
+    }
+
+    pub(super) async fn one(self, conn: &mut Db::Connection) -> sqlx::Result<Row<Db>> {
+        self.optional(conn).await?.ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// MySQL has `?` in place of numbered parameters, and stores ids as bytes.
+    fn for_mysql(self) -> Self {
+        let mut text = String::with_capacity(self.text.len());
+        let mut values = Vec::with_capacity(self.values.len());
+        let mut is_quoted = false;
+        let mut characters = self.text.chars().peekable();
+        while let Some(character) = characters.next() {
+            is_quoted ^= character == '`';
+            if character != '$' || is_quoted {
+                text.push(character);
+                continue;
+            }
+            let mut number = 0;
+            while let Some(digit) = characters.next_if(char::is_ascii_digit) {
+                number = number * 10 + (digit as usize - '0' as usize);
+            }
+            text.push('?');
+            values.extend(
+                self.values
+                    .get(number.wrapping_sub(1))
+                    .map(|value| match *value {
+                        Value::Id(id) => Value::Bytes(id.map(str::as_bytes)),
+                        other => other,
+                    }),
+            );
+        }
+        Self {
+            text,
+            values,
+            ..self
+        }
+    }
+}
+
+/// A row of an answer. NULL reads as empty or zero, except through the `optional_` methods.
+pub(super) struct Row<Db: Driver>(pub(super) Db::Row);
+
+impl<Db: Driver> Row<Db> {
+    pub(super) fn optional_bytes(&self, column: usize) -> sqlx::Result<Option<Vec<u8>>> {
+        Db::column_bytes(&self.0, column)
+    }
+
+    pub(super) fn bytes(&self, column: usize) -> sqlx::Result<Vec<u8>> {
+        Ok(self.optional_bytes(column)?.unwrap_or_default())
+    }
+
+    pub(super) fn optional_text(&self, column: usize) -> sqlx::Result<Option<String>> {
+        let bytes = self.optional_bytes(column)?;
+        Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    pub(super) fn text(&self, column: usize) -> sqlx::Result<String> {
+        Ok(self.optional_text(column)?.unwrap_or_default())
+    }
+
+    pub(super) fn optional_integer(&self, column: usize) -> sqlx::Result<Option<i64>> {
+        Db::column_integer(&self.0, column)
+    }
+
+    /// A number; zero if it does not fit, as a negative count does not.
+    pub(super) fn integer<T: TryFrom<i64> + Default>(&self, column: usize) -> sqlx::Result<T> {
+        let number = self.optional_integer(column)?.unwrap_or_default();
+        Ok(T::try_from(number).unwrap_or_default())
+    }
+
+    pub(super) fn flag(&self, column: usize) -> sqlx::Result<bool> {
+        Ok(self.integer::<i64>(column)? != 0)
+    }
+}
+
+/// The answers to a text of several statements. The server stops at the first error.
+pub(super) struct Answers<Db: Driver> {
+    pub(super) rows: Vec<Row<Db>>,
+    /// How many statements succeeded, which tells the one that failed.
+    pub(super) completed: usize,
+    pub(super) rows_affected: u64,
+    pub(super) error: Option<sqlx::Error>,
+}
+
+impl<Db: Driver> Answers<Db> {
+    /// Sends a text and reads all that comes back.
+    pub(super) async fn to(conn: &mut Db::Connection, text: impl Into<String>) -> Self {
+        Self::read(Db::send_text(conn, text.into())).await
+    }
+
+    async fn read(mut replies: Replies<'_, Db>) -> Self {
+        let mut answers = Self {
+            rows: Vec::new(),
+            completed: 0,
+            rows_affected: 0,
+            error: None,
+        };
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(Either::Left(result)) => {
+                    answers.completed += 1;
+                    answers.rows_affected += Db::rows_affected(&result);
+                }
+                Ok(Either::Right(row)) => answers.rows.push(Row(row)),
+                Err(error) => {
+                    answers.error = Some(error);
+                    break;
+                }
+            }
+        }
+        answers
+    }
+
+    pub(super) fn into_rows(self) -> sqlx::Result<Vec<Row<Db>>> {
+        self.error.map_or(Ok(self.rows), Err)
+    }
+}
+
+/// Runs a text without parameters.
+pub(super) async fn run<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<()> {
+    Answers::<Db>::to(conn, text).await.into_rows().map(drop)
+}
+
+/// Runs a text without parameters, and returns how many rows it changed.
+pub(super) async fn changed<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: String,
+) -> sqlx::Result<usize> {
+    let answers = Answers::<Db>::to(conn, text).await;
+    let rows = usize::try_from(answers.rows_affected).unwrap_or(usize::MAX);
+    answers.error.map_or(Ok(rows), Err)
+}
+
+/// Runs a text without parameters that returns one row.
+pub(super) async fn one_row<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<Row<Db>> {
+    let mut rows = Answers::to(conn, text).await.into_rows()?;
+    rows.pop().ok_or(sqlx::Error::RowNotFound)
+}
+
+/// Begins a transaction that the driver counts, so that what a handler begins in it is a savepoint.
+pub(super) async fn begin_counted<Db: Database>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<()> {
+    let text = sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text.into()));
+    Db::TransactionManager::begin(conn, Some(text)).await
+}
+
+/// Rolls back until the driver counts `depth` levels: 1 leaves the transaction, 0 nothing.
+pub(super) async fn unwind_to<Db: Database>(
+    conn: &mut Db::Connection,
+    depth: usize,
+) -> sqlx::Result<()> {
+    while Db::TransactionManager::get_transaction_depth(conn) > depth {
+        Db::TransactionManager::rollback(conn).await?;
+    }
+    Ok(())
+}
+
+/// The driver's depth, unless it is 1. A forgotten savepoint raises it, one that failed lowers it.
+pub(super) fn uneven_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
+    let depth = Db::TransactionManager::get_transaction_depth(conn);
+    (depth != 1).then_some(depth)
+}
+
+/// Fails at an uneven depth, where the driver would confuse savepoints and transactions.
+pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<()> {
+    match uneven_depth::<Db>(conn) {
+        None => Ok(()),
+        Some(depth) => Err(sqlx::Error::Protocol(format!(
+            "the driver is at transaction depth {depth} instead of 1"
+        ))),
+    }
+}
+
+/// The driver is out of step with the server. The session must be closed.
+pub(super) fn garbled() -> sqlx::Error {
+    sqlx::Error::Protocol(
+        "an answer belongs to another statement: a handler left one half-read".to_owned(),
+    )
+}
+
+#[cfg(all(test, feature = "mysql"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mysql_gets_a_value_for_each_use_of_a_parameter_and_names_stay() {
+        let query = Query::<sqlx::MySql>::new("SELECT $2, $1, $2 FROM `a$1`");
+        let query = query.id("m").integer(7).for_mysql();
+        assert_eq!(query.text, "SELECT ?, ?, ? FROM `a$1`");
+        let (id, seven) = (Value::Bytes(Some(b"m")), Value::Integer(7));
+        assert_eq!(query.values, [seven, id, seven]);
+    }
+}

@@ -1,0 +1,86 @@
+//! All SQL: a file for each subject, and a folder for each database.
+//!
+//! A subject's file has its types, the SQL that all databases share, and a trait for the rest. The file of the same
+//! name in a database's folder implements that trait.
+//!
+//! | file | subject |
+//! |---|---|
+//! | `migrate`, `schema`, `inspect` | start-up: create the tables, check them, check the settings |
+//! | `session` | a worker's connection: begin, roll back, clean up after a handler |
+//! | `checkout` | any other connection: closed unless its work came to an end |
+//! | `claim` | claim messages, and look at the claims that exist |
+//! | `commit` | fence and commit a handler's transaction |
+//! | `attempts`, `dead_letters` | failures: count, give up |
+//! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
+//! | `outbox/` | messages to publish: write, take, record, look at |
+//! | `steps` | the answers of calls to outside services |
+//! | `lock` | what only one transaction may do at a time |
+//! | `retention` | the purge |
+//! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
+//! | `testing` | what the testing kit reads, and its clock |
+//! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
+
+#![allow(unreachable_pub)]
+// No database uses all of the shared helpers.
+#![cfg_attr(
+    not(all(feature = "postgres", feature = "mysql", feature = "sqlite")),
+    allow(dead_code, unused_imports, unused_macros)
+)]
+
+pub(crate) mod answer;
+pub(crate) mod attempts;
+mod checkout;
+pub(crate) mod claim;
+pub(crate) mod commit;
+mod database;
+mod dead_letter;
+mod dead_letters;
+mod dialect;
+pub(crate) mod driver;
+mod inspect;
+mod lock;
+mod migrate;
+#[cfg(feature = "mysql")]
+mod mysql;
+pub(crate) mod outbox;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod reports;
+mod retention;
+mod schema;
+mod session;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+mod steps;
+mod stored;
+mod survey;
+mod testing;
+mod time;
+mod worker_session;
+
+pub use checkout::ClosedUnlessDone;
+pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};
+pub use commit::{CommitOutcome, Done};
+pub use database::InboxDatabase;
+pub use dead_letter::{
+    DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
+    DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
+};
+pub use inspect::{Finding, Inspection, Requisites, Severity};
+pub use migrate::{MigrationError, migrations};
+pub use outbox::{
+    Fate, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, RoundBegin, Unsent,
+};
+pub use reports::{Filed, Report, ReportRows};
+pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged};
+pub use session::TransactionOptions;
+pub use steps::{StepLease, StepRows, StepState};
+pub use stored::{
+    Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received,
+    ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
+    StoredRows, Turn, WaitingMessage,
+};
+pub use stored::{Sleepers, StoredEntry, WaitingEntry};
+pub use survey::{SurveyRows, TableSize, Unfinished};
+pub use testing::TestRows;
+pub use worker_session::{Layout, Session};

@@ -1,0 +1,177 @@
+//! A session as the pool handed it out, and the clean-up that leads back there.
+
+use inbox_core::__private::Backend as _;
+use sqlx::{MySql, MySqlConnection};
+
+use super::dialect::{Flavour, Statements, literal};
+use crate::db::dialect::list;
+use crate::db::driver::{Answers, Row, garbled, run};
+
+/// The settings that are set back, in this order. The server has no RESET ALL.
+const SETTINGS: &[&str] = &[
+    "sql_mode",
+    "time_zone",
+    "character_set_client",
+    "character_set_results",
+    "character_set_connection",
+    "collation_connection",
+    "lc_time_names",
+    "foreign_key_checks",
+    "unique_checks",
+    "sql_safe_updates",
+    "sql_select_limit",
+    "sql_auto_is_null",
+    "max_join_size",
+    "sql_big_selects",
+    "completion_type",
+    "div_precision_increment",
+    "group_concat_max_len",
+    "default_storage_engine",
+    "default_week_format",
+    "lock_wait_timeout",
+    "wait_timeout",
+    "auto_increment_increment",
+    "auto_increment_offset",
+    "net_read_timeout",
+    "net_write_timeout",
+    "max_sort_length",
+    "sort_buffer_size",
+    "tmp_table_size",
+    "updatable_views_with_limit",
+];
+
+/// Those that MySQL lacks, or does not let everybody set.
+const MARIADB_SETTINGS: &[&str] = &[
+    "innodb_strict_mode",
+    "max_statement_time",
+    "idle_transaction_timeout",
+    "idle_readonly_transaction_timeout",
+    "idle_write_transaction_timeout",
+    "check_constraint_checks",
+    "default_regex_flags",
+    "max_recursive_iterations",
+    "max_session_mem_used",
+    "old_mode",
+    "tmp_disk_table_size",
+];
+
+/// Those that MariaDB lacks.
+const MYSQL_SETTINGS: &[&str] = &[
+    "block_encryption_mode",
+    "cte_max_recursion_depth",
+    "max_execution_time",
+    "windowing_use_high_precision",
+];
+
+#[derive(Debug)]
+pub(super) struct Baseline {
+    /// Sets back what can be; selects the fingerprint, then the names of user variables.
+    clean_up: String,
+    /// Sums up what cannot be set back.
+    fingerprint: Vec<String>,
+    /// `innodb_lock_wait_timeout`.
+    pub(super) lock_wait: String,
+}
+
+impl Baseline {
+    pub(super) async fn read(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<Self> {
+        let flavour = statements.flavour;
+        let of_transactions = ["isolation", "read_only"]
+            .map(|name| format!("{}_{name}", flavour.transaction_prefix()));
+        let mut names = vec!["innodb_lock_wait_timeout"];
+        names.extend(SETTINGS);
+        names.extend(of_transactions.iter().map(String::as_str));
+        if flavour.is_mariadb {
+            names.extend(MARIADB_SETTINGS);
+        } else {
+            names.extend(MYSQL_SETTINGS);
+        }
+        if flavour.has_snapshot_isolation {
+            names.push("innodb_snapshot_isolation");
+        }
+        let values = list(&names, |name| format!("CAST(@@SESSION.{name} AS CHAR)"));
+        let fingerprint = fingerprint(flavour);
+        let select = format!("SELECT {values}; {fingerprint}");
+        let rows = Answers::<MySql>::to(conn, select).await.into_rows()?;
+        let (row, rest) = rows.split_first().ok_or_else(garbled)?;
+
+        let mut text =
+            "SET SESSION autocommit = 1, timestamp = DEFAULT, last_insert_id = 0".to_owned();
+        for (column, name) in names.iter().enumerate() {
+            text += &format!(", {name} = {}", as_sql(row.optional_text(column)?));
+        }
+        if flavour.is_mariadb {
+            text += ", system_versioning_asof = DEFAULT";
+        }
+        text += &format!("; DO RELEASE_ALL_LOCKS(); {fingerprint}");
+        if flavour.has_user_variables {
+            text += &format!("; {}", flavour.user_variables());
+        }
+        Ok(Self {
+            clean_up: text,
+            fingerprint: column(rest, 1)?,
+            lock_wait: row.text(0)?,
+        })
+    }
+
+    /// Cleans up, and runs `then` in the same round trip. Fails if something is left that cannot be set back.
+    pub(super) async fn restore(
+        &self,
+        conn: &mut MySqlConnection,
+        then: Option<&str>,
+    ) -> sqlx::Result<()> {
+        let text = match then {
+            Some(then) => format!("{}; {then}", self.clean_up),
+            None => self.clean_up.clone(),
+        };
+        let rows = Answers::<MySql>::to(conn, text).await.into_rows()?;
+        let (fingerprint, variables) = rows
+            .split_at_checked(self.fingerprint.len())
+            .ok_or_else(garbled)?;
+        if column(fingerprint, 1)? != self.fingerprint {
+            return Err(sqlx::Error::Protocol(
+                "a handler left its session with another database, role or binary logging, or with temporary tables, \
+                 an open HANDLER or an unread answer"
+                    .to_owned(),
+            ));
+        }
+        // Some handlers set one for every message, for an audit trigger, which must not cost a connection each time.
+        if !variables.is_empty() {
+            let unset = list(&column(variables, 0)?, |name| {
+                format!("@{} = NULL", MySql::quoted(name))
+            });
+            run::<MySql>(conn, format!("SET {unset}")).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Selects rows of a name and a value.
+fn fingerprint(flavour: Flavour) -> String {
+    let created = if flavour.is_mariadb {
+        "Com_create_temporary_table"
+    } else {
+        "Com_create_table"
+    };
+    // These counters are the only trace of a temporary table or an open HANDLER, so even a closed one counts.
+    format!(
+        "SELECT 'session', CONCAT_WS('/', HEX(COALESCE(DATABASE(), '')), HEX(COALESCE(CURRENT_ROLE(), '')), \
+         @@sql_log_bin); SHOW SESSION STATUS WHERE Variable_name IN ('{created}', 'Com_ha_open')"
+    )
+}
+
+fn column(rows: &[Row<MySql>], column: usize) -> sqlx::Result<Vec<String>> {
+    rows.iter().map(|row| row.text(column)).collect()
+}
+
+/// A numeric setting refuses a value in quotes.
+fn as_sql(value: Option<String>) -> String {
+    let Some(value) = value else {
+        return "NULL".to_owned();
+    };
+    let is_number = !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    if is_number { value } else { literal(&value) }
+}

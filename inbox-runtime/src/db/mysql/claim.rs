@@ -1,0 +1,125 @@
+//! Claims on MariaDB and MySQL: one insert for each, because a duplicate fails the whole statement.
+
+use std::time::Duration;
+
+use sqlx::{MySql, MySqlConnection};
+
+use super::dialect::Statements;
+use super::errors::{ER_DUP_ENTRY, number};
+use super::session::{State, Xid};
+use crate::db::claim::{
+    BY_KEY, CLAIM_COLUMNS, Claim, ClaimKey, Claimed, Claiming, Claims, Existing, history_columns,
+    read_history,
+};
+use crate::db::dialect::age;
+use crate::db::driver::{Row, garbled, run};
+use crate::db::session::Sessions as _;
+
+/// How many seconds the look at a claim waits for the transaction that holds it.
+const FIND_WAIT: u64 = 5;
+
+impl Claiming for MySql {
+    async fn claim(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        state: &mut State,
+        claims: &Claims<'_>,
+    ) -> sqlx::Result<Vec<Claimed>> {
+        Self::begin(conn, statements, state, claims.begin).await?;
+        let xid = state.transaction.ok_or_else(garbled)?;
+        let mut are_won = Vec::with_capacity(claims.claims.len());
+        for claim in claims.claims {
+            are_won.push(insert(conn, statements, claim, xid).await?);
+        }
+        // The claim timeout is for the claims alone.
+        set_lock_wait(conn, &state.baseline.lock_wait).await?;
+        // After all claims: an earlier snapshot would not show what one of them waited for.
+        let mut answers = Vec::with_capacity(claims.claims.len());
+        for (claim, is_won) in claims.claims.iter().zip(are_won) {
+            answers.push(if is_won {
+                let history = history_columns(&statements.tables, BY_KEY, claim.is_leased);
+                let select = claim.key.query::<Self>(format!("SELECT {history}"));
+                read_history(&select.one(conn).await?, xid.0.to_string())?
+            } else {
+                Claimed::Duplicate
+            });
+        }
+        Ok(answers)
+    }
+
+    async fn existing(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        _state: &mut State,
+        keys: &[ClaimKey<'_>],
+    ) -> sqlx::Result<Vec<Existing>> {
+        let mut existing = Vec::with_capacity(keys.len());
+        let columns = format!("payload_hash, {}", age::<Self>("received_at"));
+        for key in keys {
+            existing.push(match read(conn, statements, *key, &columns).await? {
+                None => Existing::Absent,
+                Some(row) => Existing::Claim {
+                    payload_hash: row.optional_bytes(0)?,
+                    age: Duration::from_micros(row.integer(1)?),
+                },
+            });
+        }
+        Ok(existing)
+    }
+
+    async fn committed_mark(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        state: &mut State,
+        key: ClaimKey<'_>,
+        _awaited: Option<&str>,
+    ) -> sqlx::Result<Option<String>> {
+        // If a handler switched autocommit off, the lock would stay.
+        Self::clean_up(conn, statements, state).await?;
+        set_lock_wait(conn, &FIND_WAIT.to_string()).await?;
+        let row = read(conn, statements, key, "CAST(claim_nonce AS CHAR)").await?;
+        row.map(|row| row.text(0)).transpose()
+    }
+}
+
+/// Returns whether the claim is won.
+async fn insert(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    claim: &Claim<'_>,
+    xid: Xid,
+) -> sqlx::Result<bool> {
+    let insert = format!(
+        "INSERT INTO {} ({CLAIM_COLUMNS}, claim_nonce) VALUES ($1, $2, $3, $4, $5, $6)",
+        statements.tables.processed
+    );
+    let insert = claim
+        .key
+        .query::<MySql>(insert)
+        .text(claim.message_type.as_deref())
+        .text(claim.correlation_id.as_deref())
+        .bytes(claim.payload_hash.as_bytes())
+        .integer(xid.0);
+    match insert.execute(conn).await {
+        // A failed statement does not abort the transaction.
+        Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
+        inserted => Ok(inserted? == 1),
+    }
+}
+
+/// A locking read waits for the transaction that holds the claim, and sees past an old snapshot.
+async fn read(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    key: ClaimKey<'_>,
+    column: &str,
+) -> sqlx::Result<Option<Row<MySql>>> {
+    let processed = &statements.tables.processed;
+    let select = format!("SELECT {column} FROM {processed} WHERE {BY_KEY} LOCK IN SHARE MODE");
+    key.query(select).optional(conn).await
+}
+
+async fn set_lock_wait(conn: &mut MySqlConnection, seconds: &str) -> sqlx::Result<()> {
+    let set = format!("SET SESSION innodb_lock_wait_timeout = {seconds}");
+    run::<MySql>(conn, set).await
+}

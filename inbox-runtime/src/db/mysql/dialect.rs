@@ -1,0 +1,174 @@
+//! The spelling of MariaDB and MySQL, and which of the two a server is.
+
+use std::fmt;
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use sqlx::MySql;
+
+use crate::db::dialect::{Dialect, Hex, TableNames, list};
+
+/// The tables and the server.
+#[derive(Debug)]
+pub struct Statements {
+    pub(super) tables: TableNames,
+    pub(super) flavour: Flavour,
+}
+
+impl Dialect for MySql {
+    type Statements = Statements;
+
+    const CURRENT_TIME: &str = "UTC_TIMESTAMP(6)";
+    const UPDATES_FROM_ITSELF: bool = false;
+    const HAS_RETURNING: bool = false;
+
+    fn table_names(statements: &Statements) -> &TableNames {
+        &statements.tables
+    }
+
+    fn size_of(_table: &str) -> String {
+        "SELECT CAST(TABLE_ROWS AS SIGNED), CAST(DATA_LENGTH + INDEX_LENGTH AS SIGNED) \
+         FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2"
+            .to_owned()
+    }
+
+    fn now_plus(microseconds: &str) -> String {
+        format!("UTC_TIMESTAMP(6) + INTERVAL {microseconds} MICROSECOND")
+    }
+
+    fn epoch_microseconds(time: &str) -> String {
+        format!("TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {time})")
+    }
+
+    fn on_conflict(table: &str, _key: &str, changes: &[(&str, &str)], condition: &str) -> String {
+        let changes = list(changes, |&(column, value)| {
+            let value = match value.strip_prefix("excluded.") {
+                Some(inserted) => &format!("VALUES({inserted})"),
+                None => value,
+            };
+            format!("{table}.{column} = IF({condition}, {value}, {table}.{column})")
+        });
+        format!("ON DUPLICATE KEY UPDATE {changes}")
+    }
+}
+
+/// The product and version of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Flavour {
+    pub(super) is_mariadb: bool,
+    version: (u32, u32),
+    /// Whether the account may run [`user_variables`](Self::user_variables).
+    pub(super) has_user_variables: bool,
+    /// Whether it can refuse a write to a row that changed after the snapshot.
+    pub(super) has_snapshot_isolation: bool,
+}
+
+impl Flavour {
+    pub(super) fn of_version(text: &str) -> Self {
+        let is_mariadb = text.contains("MariaDB");
+        // What a server behind some proxies says before its own version.
+        let text = text
+            .strip_prefix("5.5.5-")
+            .filter(|_| is_mariadb)
+            .unwrap_or(text);
+        let mut numbers = text
+            .split(|c: char| !c.is_ascii_digit())
+            .map(|number| number.parse().unwrap_or(0));
+        Self {
+            is_mariadb,
+            version: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
+            has_user_variables: false,
+            has_snapshot_isolation: false,
+        }
+    }
+
+    pub(super) fn is_supported(self) -> bool {
+        self.version >= if self.is_mariadb { (10, 6) } else { (8, 0) }
+    }
+
+    /// The table of sessions. MySQL 9 fails to show the older one while any statement has bytes that are no UTF-8.
+    pub(super) fn process_list(self) -> &'static str {
+        if self.is_mariadb || self.version <= (8, 0) {
+            "information_schema.PROCESSLIST"
+        } else {
+            "performance_schema.processlist"
+        }
+    }
+
+    /// Selects the names of the session's user variables. MariaDB needs a default plugin for it, MySQL a grant.
+    pub(super) const fn user_variables(self) -> &'static str {
+        if self.is_mariadb {
+            "SELECT VARIABLE_NAME FROM information_schema.USER_VARIABLES WHERE VARIABLE_VALUE IS NOT NULL"
+        } else {
+            "SELECT VARIABLE_NAME FROM performance_schema.user_variables_by_thread \
+             WHERE THREAD_ID = PS_CURRENT_THREAD_ID() AND VARIABLE_VALUE IS NOT NULL"
+        }
+    }
+
+    /// How the names of the settings `.._isolation` and `.._read_only` begin.
+    pub(super) fn transaction_prefix(self) -> &'static str {
+        if self.is_mariadb && self.version < (11, 1) {
+            "tx"
+        } else {
+            "transaction"
+        }
+    }
+}
+
+impl fmt::Display for Flavour {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let product = if self.is_mariadb { "MariaDB" } else { "MySQL" };
+        write!(f, "{product} {}.{}", self.version.0, self.version.1)
+    }
+}
+
+/// Bytes as a literal.
+pub(super) fn binary(bytes: impl AsRef<[u8]>) -> String {
+    format!("X'{}'", Hex(bytes.as_ref()))
+}
+
+/// The value of a setting as a literal.
+pub(super) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// Whole seconds, at least one: the server knows no fractions, and zero means something else.
+pub(super) fn seconds(duration: Duration) -> u64 {
+    let whole = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
+    whole.clamp(1, 1_073_741_824)
+}
+
+/// The name of a lock for work on a table; hashed, because it can have only 64 characters.
+pub(super) fn lock_name(work: &str, table: &str) -> String {
+    format!("inbox_{work}_{}", Hex(&Sha256::digest(table)[..16]))
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_core::__private::Backend as _;
+
+    use super::*;
+
+    #[test]
+    fn a_version_tells_the_product() {
+        let mariadb = Flavour::of_version("10.11.19-MariaDB-0+deb12u1");
+        assert_eq!(mariadb.to_string(), "MariaDB 10.11");
+        assert!(mariadb.is_supported());
+        assert!(!Flavour::of_version("5.5.5-10.5.8-MariaDB").is_supported());
+        assert!(Flavour::of_version("8.0.36-28").is_supported());
+        assert!(!Flavour::of_version("5.7.44-log").is_supported());
+    }
+
+    #[test]
+    fn times_are_rounded_up_to_whole_seconds() {
+        assert_eq!(seconds(Duration::ZERO), 1);
+        assert_eq!(seconds(Duration::from_millis(300)), 1);
+        assert_eq!(seconds(Duration::from_millis(5001)), 6);
+    }
+
+    #[test]
+    fn settings_are_written_so_that_any_value_survives() {
+        assert_eq!(literal(r"a'b\c"), r"'a''b\\c'");
+        assert_eq!(MySql::quoted("In `Box`"), "`In ``Box```");
+    }
+}

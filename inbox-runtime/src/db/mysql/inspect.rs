@@ -1,0 +1,241 @@
+//! Checks the tables and settings of MariaDB and MySQL at start-up, as a session of the pool sees them.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use inbox_core::{Isolation, Tables};
+use sqlx::{MySql, MySqlConnection};
+
+use super::baseline::Baseline;
+use super::dialect::{Flavour, Statements};
+use super::errors::number;
+use super::session::Xid;
+use crate::db::dialect::TableNames;
+use crate::db::driver::{Answers, one_row, run};
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::schema::check_tables;
+use crate::db::session::{Sessions as _, TransactionOptions};
+
+/// Below this a message may well be larger than what a dead letter can store.
+const SMALL_PACKET: u64 = 16 * 1024 * 1024;
+
+pub(super) async fn inspect(
+    conn: &mut MySqlConnection,
+    tables: &Tables,
+    requisites: &Requisites,
+) -> sqlx::Result<Inspection<MySql>> {
+    let flavour = flavour(conn).await?;
+    let settings = Settings::read(conn).await?;
+    let database = resolve_database(conn, tables).await?;
+    let mut findings = match &database {
+        Some(database) => check_tables::<MySql>(conn, tables, database).await?,
+        None => vec![Finding::problem(
+            "the pool's connections have no database: name one in their address, or with `.schema(..)`",
+        )],
+    };
+    check_server(&settings, flavour, requisites, &mut findings);
+    check_sessions(&settings, &mut findings);
+    let statements = Statements {
+        tables: TableNames::new::<MySql>(tables, &database.unwrap_or_default()),
+        flavour,
+    };
+    // Otherwise it would fail for a reason that has been named already.
+    if flavour.is_supported() && settings.is_on("autocommit") {
+        findings.extend(check_transaction(conn, &statements, requisites).await?);
+    }
+    Ok(Inspection {
+        findings,
+        statements,
+        largest_payload: (
+            settings.largest_packet().saturating_sub(BESIDE_PAYLOAD),
+            "max_allowed_packet",
+        ),
+    })
+}
+
+/// The database that holds the tables: the one asked for, else the connection's own.
+pub(super) async fn resolve_database(
+    conn: &mut MySqlConnection,
+    tables: &Tables,
+) -> sqlx::Result<Option<String>> {
+    if let Some(schema) = tables.schema_name() {
+        return Ok(Some(schema.to_owned()));
+    }
+    let row = one_row::<MySql>(conn, "SELECT DATABASE()").await?;
+    row.optional_text(0)
+}
+
+async fn flavour(conn: &mut MySqlConnection) -> sqlx::Result<Flavour> {
+    let version = one_row::<MySql>(conn, "SELECT VERSION()").await?.text(0)?;
+    let mut flavour = Flavour::of_version(&version);
+    flavour.has_user_variables = run::<MySql>(conn, flavour.user_variables()).await.is_ok();
+    let probe = "SELECT @@innodb_snapshot_isolation";
+    flavour.has_snapshot_isolation = run::<MySql>(conn, probe).await.is_ok();
+    Ok(flavour)
+}
+
+fn check_server(
+    settings: &Settings,
+    flavour: Flavour,
+    requisites: &Requisites,
+    findings: &mut Vec<Finding>,
+) {
+    if !flavour.is_supported() {
+        findings.push(Finding::problem(format!(
+            "the server is {flavour}: MariaDB 10.6 or MySQL 8.0, or a later one, is needed"
+        )));
+    }
+    if requisites.behind_pooler {
+        findings.push(Finding::problem(
+            "on MariaDB and MySQL the inbox needs sessions of its own: remove `.behind_transaction_pooler()`, and \
+             connect directly",
+        ));
+    }
+    for name in ["read_only", "super_read_only"] {
+        if settings.is_on(name) {
+            findings.push(Finding::problem(format!(
+                "{name} is on: the server is a replica; connect the pool to the primary, the claim is a write"
+            )));
+        }
+    }
+    let flush = settings.get("innodb_flush_log_at_trx_commit");
+    if let Some(flush) = flush.filter(|flush| *flush != "1") {
+        findings.push(Finding::warning(format!(
+            "innodb_flush_log_at_trx_commit = {flush}: a crash of the server can lose a commit after its message was \
+             acked; set it to 1"
+        )));
+    }
+    if settings.is_on("log_bin") {
+        let sync = settings.get("sync_binlog");
+        if let Some(sync) = sync.filter(|sync| *sync != "1") {
+            findings.push(Finding::warning(format!(
+                "sync_binlog = {sync}: a crash of the server can lose a commit after its message was acked; set it to 1"
+            )));
+        }
+        if settings.get("binlog_format") == Some("STATEMENT") {
+            findings.push(Finding::problem(
+                "binlog_format = STATEMENT: the server refuses writes at the isolation level READ COMMITTED; set it \
+                 to ROW or MIXED",
+            ));
+        }
+    }
+    let packet = settings.largest_packet();
+    if packet < SMALL_PACKET {
+        findings.push(Finding::warning(format!(
+            "max_allowed_packet = {packet}: a message of about that size can be neither processed nor kept as a dead \
+             letter; set it above the largest message, for example to {SMALL_PACKET}"
+        )));
+    }
+    for name in ["idle_transaction_timeout", "wait_timeout"] {
+        let limit = settings.get(name);
+        let limit = limit.and_then(|text| text.parse().ok()).filter(|s| *s > 0);
+        if let Some(limit) = limit.map(Duration::from_secs)
+            && limit < requisites.max_handler
+        {
+            findings.push(Finding::warning(format!(
+                "{name} = {} s is shorter than the longest handler timeout of {} s: a handler that waits for \
+                 something else than the database is cut off earlier",
+                limit.as_secs(),
+                requisites.max_handler.as_secs_f64()
+            )));
+        }
+    }
+}
+
+/// These settings are not ours to change, because statements outside a worker's session depend on them too.
+fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
+    if !settings.is_on("autocommit") {
+        findings.push(Finding::problem(
+            "autocommit is off on the pool's sessions: what is to be committed by itself would not be; leave it on",
+        ));
+    }
+    if settings.is_on("sql_safe_updates") {
+        findings.push(Finding::problem(
+            "sql_safe_updates is on on the pool's sessions: the server would refuse to take up what was parked or is \
+             to be replayed; leave it off",
+        ));
+    }
+    let completion = settings.get("completion_type");
+    if let Some(completion) = completion.filter(|kind| *kind != "NO_CHAIN") {
+        findings.push(Finding::problem(format!(
+            "completion_type = {completion} on the pool's sessions: each COMMIT begins another transaction, or closes \
+             the connection; leave it at NO_CHAIN"
+        )));
+    }
+    for name in [
+        "character_set_client",
+        "character_set_connection",
+        "character_set_results",
+    ] {
+        let characters = settings.get(name).unwrap_or_default();
+        if characters != "utf8mb4" {
+            findings.push(Finding::problem(format!(
+                "{name} = {characters} on the pool's sessions: a message whose text has other characters could be \
+                 neither parked nor kept as a dead letter; use utf8mb4, as the driver does when its address names no \
+                 charset"
+            )));
+            break;
+        }
+    }
+    let mode = settings.get("sql_mode").unwrap_or_default();
+    if mode.split(',').any(|mode| mode == "EMPTY_STRING_IS_NULL") {
+        findings.push(Finding::problem(
+            "sql_mode has EMPTY_STRING_IS_NULL on the pool's sessions: a message without a payload could be neither \
+             parked nor kept as a dead letter, and no failure be counted; take it out",
+        ));
+    }
+}
+
+/// Rehearses what surrounds each message: many servers speak this protocol, and not all of them the same SQL.
+async fn check_transaction(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    requisites: &Requisites,
+) -> sqlx::Result<Option<Finding>> {
+    let options = TransactionOptions {
+        isolation: Isolation::ReadCommitted,
+        claim_timeout: requisites.claim_timeout,
+        idle_limit: requisites.max_handler,
+    };
+    let begin = MySql::begin_text(statements, &options);
+    let xid = Xid::new();
+    let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
+    let rehearsal = async {
+        let baseline = Baseline::read(conn, statements).await?;
+        let ran = run::<MySql>(conn, transaction).await;
+        ran.and(baseline.restore(conn, None).await)
+    };
+    match rehearsal.await {
+        Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
+            "the server refuses the XA transaction that a handler runs in, or its settings ({refusal}); connect \
+             directly to MariaDB or MySQL, outside of a Galera cluster"
+        )))),
+        other => other.map(|()| None),
+    }
+}
+
+/// All settings of a session, by name.
+struct Settings(HashMap<String, String>);
+
+impl Settings {
+    async fn read(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
+        let rows = Answers::<MySql>::to(conn, "SHOW VARIABLES")
+            .await
+            .into_rows()?;
+        let pairs = rows.iter().map(|row| Ok((row.text(0)?, row.text(1)?)));
+        pairs.collect::<sqlx::Result<_>>().map(Self)
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        !matches!(self.get(name), None | Some("OFF" | "0" | ""))
+    }
+
+    fn largest_packet(&self) -> u64 {
+        let bytes = self.get("max_allowed_packet");
+        bytes.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX)
+    }
+}

@@ -1,0 +1,52 @@
+//! MariaDB 10.6 and later, MySQL 8.0 and later: InnoDB, and an XA transaction around each message.
+//!
+//! A handler runs between `XA START` and `XA END`. There the server refuses COMMIT, ROLLBACK, statements that commit
+//! implicitly, and, once a deadlock has rolled back, every write: nothing becomes durable but by our `XA COMMIT`.
+
+mod baseline;
+mod claim;
+mod commit;
+mod dialect;
+mod inspect;
+mod interrupt;
+mod migrate;
+mod retention;
+mod schema;
+mod session;
+mod stored;
+
+use inbox_core::__private::errors::mysql as errors;
+use inbox_core::{Isolation, Tables};
+use sqlx::{MySql, MySqlConnection};
+
+use crate::db::database::InboxDatabase;
+use crate::db::inspect::{Inspection, Requisites};
+use crate::db::migrate::MigrationError;
+
+impl InboxDatabase for MySql {
+    const MAX_CONCURRENCY: Option<usize> = None;
+    const COMMITS_ASYNCHRONOUSLY: bool = false;
+    const ISOLATION_LEVELS: &[Isolation] = &[
+        Isolation::ReadCommitted,
+        Isolation::RepeatableRead,
+        Isolation::Serializable,
+    ];
+
+    const MIGRATIONS: &[&str] = &migrate::FILES;
+
+    async fn migrate(conn: &mut MySqlConnection, tables: &Tables) -> Result<(), MigrationError> {
+        migrate::migrate(conn, tables).await
+    }
+
+    async fn inspect(
+        conn: &mut MySqlConnection,
+        tables: &Tables,
+        requisites: &Requisites,
+    ) -> sqlx::Result<Inspection<Self>> {
+        inspect::inspect(conn, tables, requisites).await
+    }
+
+    fn is_known_rollback(error: &sqlx::Error) -> bool {
+        errors::is_known_rollback(error)
+    }
+}

@@ -1,0 +1,125 @@
+//! Describes a table from the information schema of MariaDB and MySQL.
+//!
+//! Partitions need no look: the server wants their columns in each unique key, so the keys tell.
+
+use inbox_core::__private::Backend as _;
+use inbox_core::MAX_ID_BYTES;
+use sqlx::{MySql, MySqlConnection};
+
+use super::dialect::literal;
+use super::errors::number;
+use crate::db::driver::{Query, run};
+use crate::db::schema::{Catalog, Column, Content, Index, Table, Unfit};
+
+const ER_TABLEACCESS_DENIED: u16 = 1142;
+
+const TABLE: &str = "
+    SELECT LOWER(TABLE_TYPE), ENGINE, EXISTS (SELECT 1 FROM information_schema.REFERENTIAL_CONSTRAINTS
+        WHERE CONSTRAINT_SCHEMA = $1 AND TABLE_NAME = $2 AND DELETE_RULE = 'CASCADE')
+    FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2";
+
+/// All collations but these two ignore at least trailing spaces, `utf8mb4_bin` too.
+const COLUMNS: &str = "
+    SELECT LOWER(COLUMN_NAME), CONCAT_WS(' CHARACTER SET ', COLUMN_TYPE, CHARACTER_SET_NAME),
+        CAST(CHARACTER_MAXIMUM_LENGTH AS SIGNED),
+        IF(COLLATION_NAME IN ('utf8mb4_nopad_bin', 'utf8mb4_0900_bin'), NULL, COLLATION_NAME),
+        IS_NULLABLE = 'YES', COLUMN_DEFAULT, EXTRA LIKE '%auto_increment%'
+    FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2 ORDER BY ORDINAL_POSITION";
+
+/// MariaDB checks a key that is too long for InnoDB by itself, without InnoDB's locks.
+const INDEXES: &str = "
+    SELECT INDEX_NAME, NON_UNIQUE = 0, IF(INDEX_TYPE = 'HASH', 'is a hash', NULL), NULL,
+        IF(SUB_PART < $3, CONCAT(COLUMN_NAME, '(', SUB_PART, ')'), COALESCE(LOWER(COLUMN_NAME), 'an expression'))
+    FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2
+    ORDER BY INDEX_NAME, SEQ_IN_INDEX";
+
+impl Catalog for MySql {
+    const CLAIMS_HAVE_NONCE: bool = true;
+
+    async fn describe(
+        conn: &mut MySqlConnection,
+        schema: &str,
+        name: &str,
+    ) -> sqlx::Result<Option<Result<Table, Unfit>>> {
+        let select = |text: &str| Query::<Self>::new(text).text(schema).text(name);
+        let Some(table) = select(TABLE).optional(conn).await? else {
+            return Ok(None);
+        };
+        match table.text(0)?.as_str() {
+            "base table" => {}
+            "view" => return Ok(Some(Err(Unfit::being("a view")))),
+            other => return Ok(Some(Err(Unfit::being(other)))),
+        }
+        let engine = table.text(1)?;
+        let wrong_engine = (engine != "InnoDB").then(|| {
+            format!("has the engine {engine}: only InnoDB has transactions here; run `ALTER TABLE {name} ENGINE = InnoDB`")
+        });
+        let columns = select(COLUMNS).all(conn).await?;
+        let indexes = select(INDEXES).integer(MAX_ID_BYTES).all(conn).await?;
+        Ok(Some(Ok(Table {
+            columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
+            indexes: Index::read_all(&indexes)?,
+            cascades: table.flag(2)?,
+            denied: denied(conn, &[schema, name].map(Self::quoted).join(".")).await?,
+            flaws: Vec::from_iter(wrong_engine),
+        })))
+    }
+
+    fn holds(column: &Column, content: Content) -> bool {
+        let family = column.family();
+        let is_bytes = family == "varbinary" || family.ends_with("blob");
+        let is_text = (family == "varchar" || family.ends_with("text"))
+            && column.type_name.ends_with("utf8mb4");
+        match content {
+            Content::Id(bytes) | Content::Text(bytes) => {
+                (is_bytes || is_text) && column.has_room_for(bytes)
+            }
+            Content::Bytes(bytes) => is_bytes && column.has_room_for(bytes),
+            // The nonce is only compared. The others are read, and the driver wants them signed.
+            Content::Integer(8) => family == "bigint",
+            Content::Integer(_) => {
+                matches!(family, "int" | "bigint") && !column.type_name.contains("unsigned")
+            }
+            // A TIMESTAMP is converted by the session's time zone.
+            Content::Time => family == "datetime",
+        }
+    }
+
+    fn type_for(content: Content) -> String {
+        match content {
+            Content::Id(bytes) | Content::Bytes(bytes @ ..=255) => format!("VARBINARY({bytes})"),
+            Content::Text(bytes @ ..=255) => format!("VARCHAR({bytes}) CHARACTER SET utf8mb4"),
+            Content::Text(_) => "LONGTEXT CHARACTER SET utf8mb4".to_owned(),
+            Content::Bytes(_) => "LONGBLOB".to_owned(),
+            Content::Integer(_) => "BIGINT".to_owned(),
+            Content::Time => "DATETIME(6)".to_owned(),
+        }
+    }
+
+    fn is_now(default: &str) -> bool {
+        default.trim_matches(|c: char| c.is_ascii_digit() || "()".contains(c)) == "utc_timestamp"
+    }
+}
+
+/// Asks by preparing statements, because no view shows what a user may do through roles.
+async fn denied(conn: &mut MySqlConnection, table: &str) -> sqlx::Result<Vec<String>> {
+    let mut denied = Vec::new();
+    for (privilege, rest) in [
+        ("SELECT", format!("1 FROM {table}")),
+        ("INSERT", format!("INTO {table} () VALUES ()")),
+        ("UPDATE", format!("{table} SET message_id = 'm'")),
+        ("DELETE", format!("FROM {table}")),
+    ] {
+        let statement = literal(&format!("{privilege} {rest}"));
+        let probe = format!("PREPARE inbox_probe FROM {statement}; DEALLOCATE PREPARE inbox_probe");
+        match run::<MySql>(conn, probe).await {
+            Err(error) if number(&error).is_none() => return Err(error),
+            Err(error) if number(&error) == Some(ER_TABLEACCESS_DENIED) => {
+                denied.push(privilege.to_owned())
+            }
+            // Other refusals, as of a missing column, have findings of their own.
+            _ => {}
+        }
+    }
+    Ok(denied)
+}

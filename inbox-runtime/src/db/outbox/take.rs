@@ -1,0 +1,218 @@
+//! Reads what a relay may send now.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::rows::{OutboxRows, OutboxState, is_due};
+use crate::db::dialect::{Dialect, age, has_id};
+use crate::db::driver::{Query, Row};
+
+/// How many rows one reading takes.
+const ROWS: usize = 1024;
+
+/// How many bytes of payload a round has in memory: this much in small ones, and as much in others.
+const BYTES: usize = 16 << 20;
+
+/// A payload up to this size is read with its row.
+const SMALL: usize = BYTES / ROWS;
+
+/// A message that may be sent.
+#[derive(Debug)]
+pub struct Unsent {
+    /// Its row.
+    pub row: i64,
+    /// Where it goes.
+    pub destination: String,
+    /// What it stays in order with.
+    pub key: Option<String>,
+    /// The message; an error when somebody changed what was written.
+    pub envelope: Result<Envelope, InvalidDocument>,
+    /// Whether it has not waited yet.
+    pub is_new: bool,
+    /// How often it has failed.
+    pub attempts: u32,
+    /// For how long every attempt has found it unroutable.
+    pub unroutable_for: Duration,
+    bytes: usize,
+    is_in_line: bool,
+    may_go: bool,
+}
+
+impl Unsent {
+    /// The columns that [`read`](Self::read) expects. `may_go` is a condition.
+    fn columns<Db: Dialect>(may_go: &str) -> String {
+        format!(
+            "id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END AS small, \
+             attempts, {unroutable_for} AS unroutable_for, length(payload) AS bytes, held_key, \
+             CASE WHEN {may_go} THEN 1 ELSE 0 END AS may_go",
+            unroutable_for = age::<Db>("unroutable_since"),
+        )
+    }
+
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            row: row.integer(0)?,
+            destination: row.text(1)?,
+            key: row.optional_text(2)?,
+            envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
+            is_new: false,
+            attempts: row.integer(5)?,
+            unroutable_for: Duration::from_micros(row.integer(6)?),
+            bytes: row.integer(7)?,
+            is_in_line: row.optional_bytes(8)?.is_some(),
+            may_go: row.flag(9)?,
+        })
+    }
+}
+
+/// What one round of a relay has found besides its messages.
+#[derive(Debug, Default)]
+pub struct Round {
+    messages: Vec<Unsent>,
+    /// Whether more may be ready than it has taken.
+    pub is_full: bool,
+    /// Whether that may be new messages.
+    pub has_more_new: bool,
+    /// Rows that have to wait behind another.
+    pub(super) behind: Vec<i64>,
+    /// The keys whose lines it has read, or adds to.
+    pub(super) lines: BTreeSet<String>,
+    pub(super) marked_ahead: Option<Marked>,
+}
+
+/// How many rows were to be marked as sent, and how many of them stood in no line and are.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marked {
+    pub(super) wanted: usize,
+    pub(super) done: usize,
+}
+
+impl Round {
+    /// Whether it has something to record even if it sends nothing.
+    #[must_use]
+    pub const fn lines_up(&self) -> bool {
+        !self.behind.is_empty()
+    }
+}
+
+impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Reads the oldest pending messages, and `with_due` also those that have waited long enough. Those of one key
+    /// are the next of that key, in their order.
+    pub async fn take(&mut self, with_due: bool) -> sqlx::Result<(Round, Vec<Unsent>)> {
+        let mut round = Round::default();
+        if with_due {
+            self.take_due(&mut round).await?;
+        }
+        self.take_pending(&mut round).await?;
+        self.read_large_payloads(&mut round).await?;
+        let messages = std::mem::take(&mut round.messages);
+        Ok((round, messages))
+    }
+
+    async fn take_pending(&mut self, round: &mut Round) -> sqlx::Result<()> {
+        // Not EXISTS, for which PostgreSQL may read all lines first.
+        let is_free = format!(
+            "(SELECT 1 FROM {} AS line WHERE line.held_key = taken.ordering_key LIMIT 1) IS NULL",
+            self.table
+        );
+        let pending = OutboxState::Pending.oldest_first("");
+        let messages = self.read(&is_free, &pending, round).await?;
+        round.has_more_new = messages.len() == ROWS;
+        for message in messages {
+            if message.may_go {
+                round.messages.push(Unsent {
+                    is_new: true,
+                    ..message
+                });
+            } else {
+                round.behind.push(message.row);
+                round.lines.extend(message.key);
+            }
+        }
+        Ok(())
+    }
+
+    async fn take_due(&mut self, round: &mut Round) -> sqlx::Result<()> {
+        let due = format!("{} ORDER BY next_attempt_at", is_due::<Db>());
+        let mut in_lines = BTreeSet::new();
+        for message in self.read("TRUE", &due, round).await? {
+            if message.is_in_line {
+                in_lines.insert(message.row);
+                round.lines.extend(message.key);
+            } else {
+                round.messages.push(message);
+            }
+        }
+        let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
+        let columns = Unsent::columns::<Db>(&format!(
+            "status = 'waiting' AND (next_attempt_at IS NULL OR {})",
+            is_due::<Db>()
+        ));
+        let mut stopped = HashSet::new();
+        for row in self
+            .lines(&keys, &columns, ROWS / keys.len().max(1))
+            .await?
+        {
+            let message = Unsent::read(&row)?;
+            if !message.may_go || stopped.contains(&message.key) {
+                stopped.insert(message.key);
+            } else {
+                in_lines.remove(&message.row);
+                round.messages.push(message);
+            }
+        }
+        // They are due, but a transaction that committed late has put another before them.
+        round.behind.extend(in_lines);
+        Ok(())
+    }
+
+    /// Reads the first rows that `selection` finds, which is all between WHERE and LIMIT.
+    async fn read(
+        &mut self,
+        may_go: &str,
+        selection: &str,
+        round: &mut Round,
+    ) -> sqlx::Result<Vec<Unsent>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT {} FROM {} AS taken WHERE {selection} LIMIT {ROWS}",
+            Unsent::columns::<Db>(may_go),
+            self.table
+        ));
+        let rows = select.all(self.conn).await?;
+        round.is_full |= rows.len() == ROWS;
+        rows.iter().map(Unsent::read).collect()
+    }
+
+    /// Ends the round where they no longer fit into memory.
+    async fn read_large_payloads(&mut self, round: &mut Round) -> sqlx::Result<()> {
+        let (mut large, mut bytes) = (Vec::new(), 0);
+        for (position, message) in round.messages.iter().enumerate() {
+            if bytes >= BYTES {
+                round.messages.truncate(position);
+                round.is_full = true;
+                break;
+            }
+            if message.bytes > SMALL {
+                large.push(position);
+                bytes += message.bytes;
+            }
+        }
+        if large.is_empty() {
+            return Ok(());
+        }
+        let ids = has_id(large.iter().map(|position| round.messages[*position].row));
+        let select = format!("SELECT id, payload FROM {} WHERE {ids}", self.table);
+        let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
+        for position in large {
+            let message = &mut round.messages[position];
+            let is_it = |row: &&Row<Db>| row.integer(0).is_ok_and(|id: i64| id == message.row);
+            let payload = rows.iter().find(is_it).ok_or(sqlx::Error::RowNotFound)?;
+            if let Ok(envelope) = &mut message.envelope {
+                envelope.payload = payload.bytes(1)?.into();
+            }
+        }
+        Ok(())
+    }
+}

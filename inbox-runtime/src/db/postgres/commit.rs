@@ -1,0 +1,234 @@
+//! Fence, COMMIT and the next claims in one round trip; the number of completed statements tells what happened.
+
+use inbox_core::Isolation;
+use sqlx::{Connection as _, PgConnection, Postgres};
+
+use super::claim::{push_claims, read_next};
+use super::dialect::Statements;
+use super::errors::{
+    DIVISION_BY_ZERO, IN_FAILED_TRANSACTION, QUERY_CANCELED, READ_ONLY_TRANSACTION,
+    SERIALIZATION_FAILURE, UNKNOWN_STATEMENT, is_known_rollback, sqlstate,
+};
+use super::literals::{plain_array, text};
+use super::pipeline::{Pipeline, State, text_of};
+use super::prepared::Prepared;
+use super::session::{between_transactions, if_same_session};
+use crate::db::claim::{ClaimKey, Claims, KEY_COLUMNS, NextClaimed, not_withdrawn};
+use crate::db::commit::{CommitOutcome, Committing, Done, ROLL_BACK_MESSAGE};
+use crate::db::dialect::Hex;
+use crate::db::driver::{garbled, run, uneven_depth};
+
+/// COMMIT runs the query of a cursor that is to outlive it, and rolls back if that fails. `concat` keeps this one from
+/// failing when it is planned.
+const FORBID_COMMIT: &str =
+    "DECLARE inbox_rehearsal CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
+
+impl Committing for Postgres {
+    async fn fence_and_commit(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+        next: Option<&Claims<'_>>,
+    ) -> (CommitOutcome, NextClaimed) {
+        state.sent_commit = false;
+        if let Some(depth) = uneven_depth::<Self>(conn) {
+            return (CommitOutcome::Uneven(depth), None);
+        }
+        // A query that the handler gave up is answered first, perhaps never.
+        if let Err(error) = conn.flush().await {
+            return (fence_failed(statements, error), None);
+        }
+        state.sent_commit = true;
+        state.set_interruptible(None);
+
+        let ctids = std::mem::take(&mut state.ctids);
+        let mut pipeline = Pipeline::new(statements, state);
+        let fence = push_fence(&mut pipeline, done, &ctids);
+        push_done(&mut pipeline, done);
+        push_forget_failures(&mut pipeline, done, &ctids);
+        // Last, because it moves the claim away from its ctid.
+        if let Some(answer) = done.answer {
+            let (claim, answer) = (text(ctids.trim()), answer.to_stored());
+            pipeline.execute(Prepared::Answer, format_args!("{claim},'{}'", Hex(&answer)));
+        }
+        if !done.is_durable {
+            pipeline.push("SET LOCAL synchronous_commit = off");
+        }
+        let commit = pipeline.push("COMMIT");
+        if let Some(next) = next {
+            push_claims(&mut pipeline, next);
+        }
+        let answers = pipeline.send(conn).await;
+        state.ctids = ctids;
+
+        // After a half-read COPY the driver lags behind, and these are the answers to a text of the handler.
+        let first_row = answers.rows.first().map(text_of).unwrap_or_default();
+        if answers.completed >= fence && !first_row.starts_with("fenced 1") {
+            return (CommitOutcome::Garbled, None);
+        }
+        if answers.completed >= commit {
+            return (CommitOutcome::Committed, read_next(state, next, answers, 1));
+        }
+        let failed = answers.completed + 1;
+        let outcome = match answers.error {
+            None => CommitOutcome::Garbled,
+            Some(error) if failed <= fence => fence_failed(statements, error),
+            Some(error) if failed < commit => bookkeeping_failed(error),
+            Some(error) if is_known_rollback(&error) => {
+                state.is_open = false;
+                CommitOutcome::Refused(error)
+            }
+            Some(error) => CommitOutcome::Unknown(error),
+        };
+        (outcome, None)
+    }
+
+    async fn forbid_commit(conn: &mut PgConnection) -> sqlx::Result<()> {
+        run::<Self>(conn, FORBID_COMMIT).await
+    }
+
+    async fn fence_rehearsal(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        done: &Done<'_>,
+    ) -> Result<(), CommitOutcome> {
+        if let Some(depth) = uneven_depth::<Self>(conn) {
+            return Err(CommitOutcome::Uneven(depth));
+        }
+        let ctids = state.ctids.clone();
+        let mut pipeline = Pipeline::new(statements, state);
+        push_fence(&mut pipeline, done, &ctids);
+        let fenced = pipeline.run(conn).await;
+        fenced.map_err(|error| match fence_failed(statements, error) {
+            // No COMMIT was sent.
+            CommitOutcome::Unknown(error) => CommitOutcome::Unproven(error),
+            outcome => outcome,
+        })?;
+        let checked = run::<Self>(conn, "SET CONSTRAINTS ALL IMMEDIATE").await;
+        checked.map_err(CommitOutcome::Refused)
+    }
+
+    fn may_have_committed(state: &State) -> bool {
+        state.sent_commit
+    }
+
+    async fn roll_back_message(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        key: ClaimKey<'_>,
+    ) -> sqlx::Result<()> {
+        let mut pipeline = Pipeline::new(statements, state);
+        pipeline.extend([ROLL_BACK_MESSAGE, &statements.restore_role]);
+        pipeline.push(format_args!(
+            "DELETE FROM {} WHERE message_id = {} AND consumer_name = {} RETURNING concat('withdrawn ', ctid)",
+            statements.tables.processed,
+            text(key.message_id),
+            text(key.consumer),
+        ));
+        let row = pipeline.run(conn).await?.pop().ok_or_else(not_withdrawn)?;
+        let ctid = text_of(&row)
+            .strip_prefix("withdrawn ")
+            .ok_or_else(garbled)?;
+        state.ctids = state.ctids.replace(ctid, "");
+        Ok(())
+    }
+
+    async fn flush(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<()> {
+        let durability = text(match &*statements.synchronous_commit {
+            "off" => "on",
+            other => other,
+        });
+        // Another session proves nothing: the server may have restarted and lost our commits.
+        let if_same_session = if_same_session(state);
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        pipeline.extend(&statements.restore_settings);
+        pipeline.set(statements.worker_settings);
+        pipeline.push("BEGIN READ WRITE");
+        pipeline.push(format_args!("SET LOCAL synchronous_commit = {durability}"));
+        // A commit that wrote to the log waits for all that was logged before.
+        pipeline.push(format_args!(
+            "SELECT pg_logical_emit_message(true, 'inbox', '')::text {if_same_session}"
+        ));
+        pipeline.push("COMMIT");
+        pipeline.state.is_open = true;
+        if pipeline.run(conn).await?.is_empty() {
+            return Err(sqlx::Error::Protocol(
+                "the session is no longer the one that committed".to_owned(),
+            ));
+        }
+        state.is_open = false;
+        Ok(())
+    }
+}
+
+fn push_fence(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) -> usize {
+    // The handler's role may not see the claims.
+    pipeline.push(&pipeline.statements.restore_role);
+    match done.keys {
+        [_] => pipeline.execute(Prepared::Fence, text(ctids.trim())),
+        _ => pipeline.execute(Prepared::FenceMany, plain_array(ctids.split_whitespace())),
+    }
+}
+
+fn push_done(pipeline: &mut Pipeline<'_>, done: &Done<'_>) {
+    if !done.leases.is_empty() {
+        let rows = plain_array(done.leases.iter().map(|lease| lease.row));
+        let tokens = plain_array(done.leases.iter());
+        pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
+    }
+}
+
+fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) {
+    let has_old_snapshot = done.isolation != Isolation::ReadCommitted;
+    if !has_old_snapshot && !done.have_failures {
+        return;
+    }
+    let attempts = &pipeline.statements.tables.attempts;
+    let from_claims = format!(
+        "FROM {} WHERE ctid = ANY ({})",
+        pipeline.statements.tables.processed,
+        plain_array(ctids.split_whitespace())
+    );
+    if has_old_snapshot {
+        // The history missed a dead letter that was stored while the claim waited. Each has a row of attempts, and
+        // meeting a row that the snapshot does not show is a serialization failure.
+        pipeline.push(format_args!(
+            "INSERT INTO {attempts} ({KEY_COLUMNS}, attempts, last_failure) \
+             SELECT {KEY_COLUMNS}, 0, '' {from_claims} ON CONFLICT DO NOTHING"
+        ));
+    }
+    pipeline.push(format_args!(
+        "DELETE FROM {attempts} WHERE ({KEY_COLUMNS}) IN (SELECT {KEY_COLUMNS} {from_claims})"
+    ));
+}
+
+fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {
+    match sqlstate(&error) {
+        // Without a word from the server, it may have run the whole text.
+        None => CommitOutcome::Unknown(error),
+        Some(IN_FAILED_TRANSACTION) => CommitOutcome::Aborted,
+        Some(DIVISION_BY_ZERO) => CommitOutcome::Gone,
+        // A pooler takes the session away when the transaction ends.
+        Some(UNKNOWN_STATEMENT) if statements.behind_pooler => CommitOutcome::Gone,
+        Some(_) => CommitOutcome::Unproven(error),
+    }
+}
+
+/// A statement between fence and COMMIT failed.
+fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
+    match sqlstate(&error) {
+        None => CommitOutcome::Unknown(error),
+        Some(DIVISION_BY_ZERO) => CommitOutcome::LeaseLost,
+        // The claim could be written, so it was the handler that set READ ONLY or a statement timeout.
+        Some(READ_ONLY_TRANSACTION | QUERY_CANCELED) => CommitOutcome::Unproven(error),
+        Some(SERIALIZATION_FAILURE) => CommitOutcome::Refused(error),
+        Some(_) => CommitOutcome::Failed(error),
+    }
+}

@@ -1,0 +1,219 @@
+//! Checks PostgreSQL's tables and settings at start-up, as a session of the pool sees them.
+
+use std::time::Duration;
+
+use inbox_core::__private::Backend as _;
+use inbox_core::Tables;
+use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
+
+use super::dialect::{CHECK_CONNECTION, READ_ONLY, Statements};
+use super::literals::text;
+use super::pooler;
+use crate::db::dialect::TableNames;
+use crate::db::driver::run;
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::schema::check_tables;
+
+pub(super) async fn inspect(
+    conn: &mut PgConnection,
+    tables: &Tables,
+    requisites: &Requisites,
+) -> sqlx::Result<Inspection<Postgres>> {
+    pooler::check(conn, requisites.behind_pooler).await?;
+    // One transaction, because behind a pooler what the driver prepares is gone after it.
+    let mut tx = conn.begin().await?;
+    let schema = resolve_schema(&mut tx, tables).await?;
+    let mut findings = check_tables::<Postgres>(&mut tx, tables, &schema).await?;
+    let settings = Settings::read(&mut tx).await?;
+    let restore_settings = restore_settings(&mut tx, &settings).await?;
+    // Last, because a refusal aborts the transaction.
+    let (name, value) = CHECK_CONNECTION;
+    let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
+    tx.rollback().await?;
+
+    settings.check(requisites, &mut findings);
+    if requisites.behind_pooler {
+        findings.extend(pooler::cache_finding(conn));
+    }
+    let worker_settings: &[_] = if probe.is_ok() {
+        &[READ_ONLY, CHECK_CONNECTION]
+    } else {
+        &[READ_ONLY]
+    };
+    Ok(Inspection {
+        findings,
+        statements: Statements {
+            tables: TableNames::new::<Postgres>(tables, &schema),
+            restore_role: settings.restore_role(),
+            restore_settings,
+            worker_settings,
+            synchronous_commit: settings.synchronous_commit,
+            lock_timeout: settings.lock_timeout,
+            idle_limit: settings.idle_limit,
+            behind_pooler: requisites.behind_pooler,
+        },
+        largest_payload: (
+            (1 << 29) - BESIDE_PAYLOAD,
+            "the largest value that can be read as text",
+        ),
+    })
+}
+
+/// The schema that holds the tables: the one asked for, else where the session's search path finds them, else
+/// where the search path would create them.
+async fn resolve_schema(conn: &mut PgConnection, tables: &Tables) -> sqlx::Result<String> {
+    if let Some(schema) = tables.schema_name() {
+        return Ok(schema.to_owned());
+    }
+    let found: Option<String> = sqlx::query_scalar(
+        "SELECT COALESCE((SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE c.oid = to_regclass($1)), current_schema()::text)",
+    )
+    .bind(Postgres::quoted(tables.processed_name()))
+    .fetch_one(conn)
+    .await?;
+    Ok(found.unwrap_or_else(|| "public".to_owned()))
+}
+
+struct Settings {
+    version: i64,
+    encoding: String,
+    client_encoding: String,
+    in_recovery: bool,
+    synchronous_commit: String,
+    fsync: String,
+    prepared_transactions: i64,
+    lock_timeout: String,
+    idle_limit: Option<Duration>,
+    role: String,
+    is_superuser: bool,
+}
+
+impl Settings {
+    async fn read(conn: &mut PgConnection) -> sqlx::Result<Self> {
+        let row = sqlx::query(
+            "SELECT current_setting('server_version_num')::bigint, current_setting('server_encoding'), \
+                 current_setting('client_encoding'), pg_is_in_recovery(), \
+                 current_setting('synchronous_commit'), current_setting('fsync'), \
+                 current_setting('max_prepared_transactions')::bigint, current_setting('lock_timeout'), \
+                 (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
+                 current_setting('role'), (SELECT rolsuper FROM pg_roles WHERE rolname = session_user)",
+        )
+        .fetch_one(conn)
+        .await?;
+        let idle: i64 = row.try_get(8)?;
+        Ok(Self {
+            version: row.try_get(0)?,
+            encoding: row.try_get(1)?,
+            client_encoding: row.try_get(2)?,
+            in_recovery: row.try_get(3)?,
+            synchronous_commit: row.try_get(4)?,
+            fsync: row.try_get(5)?,
+            prepared_transactions: row.try_get(6)?,
+            lock_timeout: row.try_get(7)?,
+            idle_limit: (idle > 0).then(|| Duration::from_millis(idle.unsigned_abs())),
+            role: row.try_get(9)?,
+            is_superuser: row.try_get(10)?,
+        })
+    }
+
+    fn restore_role(&self) -> String {
+        match &*self.role {
+            "none" => "RESET ROLE".to_owned(),
+            role => format!("SET ROLE {}", Postgres::quoted(role)),
+        }
+    }
+
+    fn check(&self, requisites: &Requisites, findings: &mut Vec<Finding>) {
+        if self.version < 130_000 {
+            findings.push(Finding::problem(format!(
+                "the server's version is {}: PostgreSQL 13 or later is needed",
+                self.version
+            )));
+        }
+        if self.encoding != "UTF8" {
+            findings.push(Finding::problem(format!(
+                "the database's encoding is {}: ids and types are any Unicode text, so it must be UTF8",
+                self.encoding
+            )));
+        }
+        if self.client_encoding != "UTF8" {
+            findings.push(Finding::problem(format!(
+                "the pool sets client_encoding = {}: the driver sends and reads UTF-8, so text would be stored garbled; \
+                 leave the setting alone",
+                self.client_encoding
+            )));
+        }
+        if self.in_recovery {
+            findings.push(Finding::problem(
+                "the server is a standby in recovery: connect the pool to the primary, the claim is a write",
+            ));
+        }
+        if matches!(self.synchronous_commit.as_str(), "off") {
+            findings.push(Finding::warning(
+                "synchronous_commit = off: a crash of the server can lose a commit after its message was acked; \
+                 set it to on",
+            ));
+        }
+        if self.fsync == "off" {
+            findings.push(Finding::warning(
+                "fsync = off: a power cut can lose a commit after its message was acked; set it to on",
+            ));
+        }
+        if self.prepared_transactions > 0 {
+            findings.push(Finding::warning(format!(
+                "max_prepared_transactions = {}: a handler that runs PREPARE TRANSACTION keeps its claim locked; \
+                 set it to 0 unless something else needs it",
+                self.prepared_transactions
+            )));
+        }
+        if let Some(limit) = self
+            .idle_limit
+            .filter(|limit| *limit < requisites.max_handler)
+        {
+            findings.push(Finding::warning(format!(
+                "idle_in_transaction_session_timeout = {} ms is shorter than the longest handler timeout of {} ms: \
+                 a handler that waits for something else than the database is cut off earlier",
+                limit.as_millis(),
+                requisites.max_handler.as_millis()
+            )));
+        }
+    }
+}
+
+/// The statements that reset a session, and repeat what the pool sets on its connections.
+async fn restore_settings(
+    conn: &mut PgConnection,
+    settings: &Settings,
+) -> sqlx::Result<Vec<String>> {
+    let mut restore = vec!["RESET ALL".to_owned()];
+    if settings.is_superuser {
+        // Nobody else can have changed it.
+        restore.push("SET SESSION AUTHORIZATION DEFAULT".to_owned());
+    }
+    restore.push(settings.restore_role());
+    let set_by_pool: Vec<(String, String)> = sqlx::query_as(
+        "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session' ORDER BY name",
+    )
+    .fetch_all(conn)
+    .await?;
+    for (name, mut value) in set_by_pool {
+        if !is_list_setting(&name) || value.is_empty() {
+            value = format!("{}", text(&*value));
+        }
+        restore.push(format!("SET {} = {value}", Postgres::quoted(&name)));
+    }
+    Ok(restore)
+}
+
+/// Settings whose value is a list of names, which a quoted literal would turn into one name.
+fn is_list_setting(name: &str) -> bool {
+    matches!(
+        name,
+        "search_path"
+            | "DateStyle"
+            | "local_preload_libraries"
+            | "session_preload_libraries"
+            | "temp_tablespaces"
+    )
+}

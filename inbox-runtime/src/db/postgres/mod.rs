@@ -1,0 +1,68 @@
+//! PostgreSQL 13 and later.
+//!
+//! Under backlog a message costs one round trip besides those of its handler:
+//!
+//! ```sql
+//! RESET ROLE; EXECUTE inbox_fence(..); COMMIT;          -- commit.rs: the previous message
+//! RESET ALL; RESET ROLE;                                -- session.rs: clean up and begin
+//! BEGIN .. READ WRITE; SET LOCAL ..; SET LOCAL ..;
+//! CLOSE ALL; UNLISTEN *; DISCARD TEMP;
+//! EXECUTE inbox_claim(..); EXECUTE inbox_history(..)    -- claim.rs
+//! ```
+//!
+//! `prepared.rs` has the SQL behind each EXECUTE; `pipeline.rs` and `literals.rs` put the text together.
+
+mod claim;
+mod commit;
+mod dialect;
+mod inspect;
+mod interrupt;
+mod literals;
+mod migrate;
+mod pipeline;
+mod pooler;
+mod prepared;
+mod retention;
+mod schema;
+mod session;
+mod stored;
+
+use inbox_core::__private::errors::postgres as errors;
+use inbox_core::{Isolation, Tables};
+use sqlx::{PgConnection, PgPool, Postgres};
+
+use crate::db::database::InboxDatabase;
+use crate::db::inspect::{Inspection, Requisites};
+use crate::db::migrate::MigrationError;
+
+impl InboxDatabase for Postgres {
+    const MAX_CONCURRENCY: Option<usize> = None;
+    const COMMITS_ASYNCHRONOUSLY: bool = true;
+    const ISOLATION_LEVELS: &[Isolation] = &[
+        Isolation::ReadCommitted,
+        Isolation::RepeatableRead,
+        Isolation::Serializable,
+    ];
+
+    const MIGRATIONS: &[&str] = &migrate::FILES;
+
+    async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
+        migrate::migrate(conn, tables).await
+    }
+
+    async fn inspect(
+        conn: &mut PgConnection,
+        tables: &Tables,
+        requisites: &Requisites,
+    ) -> sqlx::Result<Inspection<Self>> {
+        inspect::inspect(conn, tables, requisites).await
+    }
+
+    async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
+        pooler::share_sessions(pool).await
+    }
+
+    fn is_known_rollback(error: &sqlx::Error) -> bool {
+        errors::is_known_rollback(error)
+    }
+}

@@ -1,0 +1,157 @@
+//! Several statements in one round trip, and the state of the session that they run on.
+
+use std::fmt::{self, Display, Write as _};
+use std::time::Instant;
+
+use sqlx::{PgConnection, Postgres, Row as _};
+
+use super::dialect::{Setting, Statements};
+use super::interrupt::Interrupt;
+use super::prepared::Prepared;
+use crate::db::driver::{Answers, Row, garbled};
+
+/// What is known of a session.
+#[derive(Debug)]
+pub struct State {
+    /// Whether a transaction may be open. The driver does not know: it counts one from checkout to release.
+    pub(super) is_open: bool,
+    /// Whether no transaction has begun since the last clean-up.
+    pub(super) is_clean: bool,
+    /// Whether its last transaction was a lease, whose settings it still has.
+    pub(super) is_set_for_leases: bool,
+    pub(super) sent_commit: bool,
+    /// Where the claims of the open transaction are, each followed by a space.
+    pub(super) ctids: String,
+    pub(super) prepared: Vec<Prepared>,
+    /// Ends the names of the prepared statements, so that finding one proves that this is the same server session.
+    suffix: u32,
+    pub(super) planned_at: Instant,
+    pub(super) claims_since_planned: u32,
+    /// `None` where closing the connection ends its statement.
+    pub(super) interrupt: Option<Interrupt>,
+}
+
+impl State {
+    pub(super) fn new(interrupt: Option<Interrupt>) -> Self {
+        Self {
+            is_open: false,
+            is_clean: false,
+            is_set_for_leases: false,
+            sent_commit: false,
+            ctids: String::new(),
+            prepared: Vec::new(),
+            suffix: fastrand::u32(..),
+            planned_at: Instant::now(),
+            claims_since_planned: 0,
+            interrupt,
+        }
+    }
+
+    /// Notes the transaction to end if the session is dropped. `None` before each COMMIT: one that is ended while it
+    /// waits for a standby would be visible, but not replicated.
+    pub(super) fn set_interruptible(&mut self, mark: Option<&str>) {
+        if let Some(interrupt) = &mut self.interrupt {
+            mark.unwrap_or_default().clone_into(&mut interrupt.mark);
+        }
+    }
+
+    pub(super) fn name_of(&self, statement: Prepared) -> impl Display + use<> {
+        let suffix = self.suffix;
+        fmt::from_fn(move |f| write!(f, "{}_{suffix:08x}", statement.name()))
+    }
+}
+
+/// The text of one round trip. It counts its statements, so that an error can be traced to one of them.
+pub(super) struct Pipeline<'s> {
+    pub(super) statements: &'s Statements,
+    pub(super) state: &'s mut State,
+    text: String,
+    length: usize,
+    /// The PREPAREs in the text, with their positions.
+    preparing: Vec<(usize, Prepared)>,
+}
+
+impl<'s> Pipeline<'s> {
+    pub(super) fn new(statements: &'s Statements, state: &'s mut State) -> Self {
+        if statements.behind_pooler && !state.is_open {
+            // This text may reach another session of the server.
+            *state = State::new(state.interrupt.take());
+        }
+        Self {
+            statements,
+            state,
+            text: String::with_capacity(1024),
+            length: 0,
+            preparing: Vec::new(),
+        }
+    }
+
+    /// Adds one statement. Returns how many have completed when this one has.
+    pub(super) fn push(&mut self, statement: impl Display) -> usize {
+        let separator = if self.length == 0 { "" } else { "; " };
+        // Writing to a string cannot fail.
+        let _ = write!(self.text, "{separator}{statement}");
+        self.length += 1;
+        self.length
+    }
+
+    pub(super) fn extend(&mut self, statements: impl IntoIterator<Item: Display>) {
+        for statement in statements {
+            self.push(statement);
+        }
+    }
+
+    pub(super) fn set(&mut self, settings: &[Setting]) {
+        for (name, value) in settings {
+            self.push(format_args!("SET {name} = {value}"));
+        }
+    }
+
+    /// Adds a PREPARE, unless the session has the statement.
+    pub(super) fn prepare(&mut self, statement: Prepared) {
+        if !self.state.prepared.contains(&statement) {
+            let name = self.state.name_of(statement);
+            let definition = statement.definition(self.statements);
+            let position = self.push(format_args!("PREPARE {name} {definition}"));
+            self.preparing.push((position, statement));
+        }
+    }
+
+    /// Adds an EXECUTE, after its PREPARE if need be.
+    pub(super) fn execute(&mut self, statement: Prepared, arguments: impl Display) -> usize {
+        self.prepare(statement);
+        let name = self.state.name_of(statement);
+        self.push(format_args!("EXECUTE {name}({arguments})"))
+    }
+
+    pub(super) fn into_text(self) -> String {
+        self.text
+    }
+
+    /// Sends the text, for a caller to whom it matters which statement failed.
+    pub(super) async fn send(self, conn: &mut PgConnection) -> Answers<Postgres> {
+        let answers = Answers::to(conn, self.text).await;
+        for (position, statement) in self.preparing {
+            // A rollback does not undo a PREPARE.
+            if position <= answers.completed {
+                self.state.prepared.push(statement);
+            }
+        }
+        answers
+    }
+
+    /// Sends the text; fails unless exactly its statements complete.
+    pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<Vec<Row<Postgres>>> {
+        let length = self.length;
+        let answers = self.send(conn).await;
+        if answers.error.is_none() && answers.completed != length {
+            return Err(garbled());
+        }
+        answers.into_rows()
+    }
+}
+
+/// The one text of a row of ours; empty for a row of another shape.
+pub(super) fn text_of(row: &Row<Postgres>) -> &str {
+    row.0.try_get(0).unwrap_or_default()
+}

@@ -1,0 +1,197 @@
+//! PostgreSQL's rule for sessions: the text that begins a transaction first cleans up after the previous one.
+//!
+//! A handler's ROLLBACK undoes that clean-up, so the text that ends a transaction also leaves the session read-only.
+
+use futures_util::future::BoxFuture;
+use sqlx::{PgConnection, PgPool, Postgres};
+
+use super::dialect::{CHECK_CONNECTION, READ_ONLY, Setting, Statements, milliseconds};
+use super::interrupt::Interrupt;
+use super::pipeline::{Pipeline, State, text_of};
+use super::prepared::{Prepared, UNLOCK};
+use crate::db::driver::{begin_counted, check_depth, garbled, unwind_to};
+use crate::db::session::{Sessions, TransactionOptions};
+
+/// Begins a transaction in which each statement sees all that is committed, whatever the database's default is.
+pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+
+/// With settings and advisory locks, this is DISCARD ALL without the loss of prepared statements and plans.
+const DROP_LEFTOVERS: [&str; 3] = ["CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"];
+
+/// Our transactions say READ WRITE, which would also overrule an administrator who has frozen the database.
+const UNLESS_FROZEN: &str = "DO $$ BEGIN IF current_setting('transaction_read_only')::bool THEN \
+    RAISE read_only_sql_transaction USING MESSAGE = 'the database is read-only'; END IF; END $$";
+
+impl Sessions for Postgres {
+    type State = State;
+
+    async fn prepare(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        pool: &PgPool,
+    ) -> sqlx::Result<State> {
+        let checks_connection = statements.worker_settings.contains(&CHECK_CONNECTION);
+        let mut state = State::new((!checks_connection).then(|| Interrupt {
+            pool: pool.clone(),
+            mark: String::new(),
+        }));
+        let mut pipeline = Pipeline::new(statements, &mut state);
+        pipeline.push(UNLESS_FROZEN);
+        push_begin(&mut pipeline, "BEGIN", statements.worker_settings);
+        // The driver counts a transaction only if one stays open. Our next text ends it.
+        pipeline.extend(["COMMIT", BEGIN_TO_READ]);
+        begin_counted::<Self>(conn, pipeline.into_text()).await?;
+        state.is_clean = true;
+        Ok(state)
+    }
+
+    async fn reset(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<()> {
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        pipeline.push("BEGIN");
+        push_clean_up(&mut pipeline, &[]);
+        pipeline.push("DISCARD SEQUENCES");
+        for statement in std::mem::take(&mut pipeline.state.prepared) {
+            let name = pipeline.state.name_of(statement);
+            pipeline.push(format_args!("DEALLOCATE {name}"));
+        }
+        // The driver stops counting only by ending a transaction, so it gets an empty one.
+        pipeline.extend(["COMMIT", "BEGIN"]);
+        pipeline.run(conn).await?;
+        unwind_to::<Self>(conn, 0).await
+    }
+
+    async fn clean_up(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<()> {
+        check_depth::<Self>(conn)?;
+        // A pooler has reset the session, and given it to somebody else.
+        if state.is_clean || state.is_set_for_leases || state.is_open || statements.behind_pooler {
+            return Ok(());
+        }
+        let mut pipeline = Pipeline::new(statements, state);
+        push_clean_up(&mut pipeline, statements.worker_settings);
+        pipeline.run(conn).await?;
+        state.is_clean = true;
+        Ok(())
+    }
+
+    fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
+        let idle = statements
+            .idle_limit
+            .map_or(options.idle_limit, |own| own.min(options.idle_limit));
+        format!(
+            "BEGIN ISOLATION LEVEL {level} READ WRITE; SET LOCAL lock_timeout = {wait}; \
+             SET LOCAL idle_in_transaction_session_timeout = {idle}",
+            level = options.isolation.as_sql(),
+            wait = milliseconds(options.claim_timeout),
+            idle = milliseconds(idle),
+        )
+    }
+
+    async fn begin(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        begin: &str,
+    ) -> sqlx::Result<()> {
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        push_begin(&mut pipeline, begin, statements.worker_settings);
+        pipeline.run(conn).await.map(drop)
+    }
+
+    async fn commit(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<()> {
+        state.set_interruptible(None);
+        let mut pipeline = Pipeline::new(statements, state);
+        pipeline.set(&[READ_ONLY]);
+        pipeline.push("COMMIT");
+        pipeline.run(conn).await?;
+        state.is_open = false;
+        Ok(())
+    }
+
+    async fn roll_back(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<()> {
+        unwind_to::<Self>(conn, 1).await?;
+        if !state.is_open {
+            return check_depth::<Self>(conn);
+        }
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        pipeline.set(&[READ_ONLY]);
+        // The handler may have left an answer unread, or dropped the prepared statements.
+        let has_prepared = pipeline.state.prepared.contains(&Prepared::Fence);
+        let if_intact = has_prepared.then(|| if_same_session(pipeline.state));
+        pipeline.push(format_args!(
+            "SELECT 'rolled back' {}",
+            if_intact.unwrap_or_default()
+        ));
+        let rows = pipeline.run(conn).await?;
+        if rows.first().map(text_of) != Some("rolled back") {
+            return Err(garbled());
+        }
+        state.is_open = false;
+        Ok(())
+    }
+
+    fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {
+        let interrupt = state.interrupt.as_ref()?;
+        if !state.is_open || interrupt.mark.is_empty() {
+            return None;
+        }
+        Some(Box::pin(interrupt.clone().run()))
+    }
+}
+
+/// Starts a text that runs outside any transaction: one that is open is rolled back first.
+pub(super) fn between_transactions<'s>(
+    conn: &PgConnection,
+    statements: &'s Statements,
+    state: &'s mut State,
+) -> sqlx::Result<Pipeline<'s>> {
+    check_depth::<Postgres>(conn)?;
+    let mut pipeline = Pipeline::new(statements, state);
+    if pipeline.state.is_open {
+        pipeline.push("ROLLBACK");
+    }
+    Ok(pipeline)
+}
+
+/// Adds `begin`, and around it the clean-up with `settings`, unless an idle worker has done that already.
+pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str, settings: &[Setting]) {
+    pipeline.state.is_open = true;
+    pipeline.state.is_set_for_leases = false;
+    if std::mem::take(&mut pipeline.state.is_clean) {
+        return pipeline.extend(begin.split("; "));
+    }
+    // RESET ALL would undo the SET LOCALs of `begin`; DISCARD takes a snapshot, which fixes the isolation level.
+    pipeline.extend(&pipeline.statements.restore_settings);
+    pipeline.set(settings);
+    pipeline.extend(begin.split("; "));
+    pipeline.extend(DROP_LEFTOVERS);
+}
+
+/// Adds the clean-up where no transaction follows.
+fn push_clean_up(pipeline: &mut Pipeline<'_>, settings: &[Setting]) {
+    pipeline.extend(&pipeline.statements.restore_settings);
+    pipeline.set(settings);
+    pipeline.push(format_args!("SELECT {UNLOCK}"));
+    pipeline.extend(DROP_LEFTOVERS);
+}
+
+/// Ends a SELECT so that it returns a row only on the server session that has our prepared statements.
+pub(super) fn if_same_session(state: &State) -> String {
+    let fence = state.name_of(Prepared::Fence);
+    format!("FROM pg_prepared_statements WHERE name = '{fence}'")
+}

@@ -1,0 +1,149 @@
+//! Stored messages on PostgreSQL: a lease is one round trip, and so is the search for many heads.
+
+use inbox_core::__private::channel;
+use sqlx::postgres::{PgListener, PgPoolOptions};
+use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
+
+use super::dialect::{Setting, Statements};
+use super::literals::{text, texts};
+use super::pipeline::State;
+use super::prepared::Prepared;
+use super::session::{between_transactions, push_begin};
+use crate::db::claim::storable;
+use crate::db::driver::{Answers, Query, run};
+use crate::db::stored::lease::{Leasing, Nonce};
+use crate::db::stored::notify::{Heard, Notifying};
+use crate::db::stored::order::{Advancing, first_in_line};
+use crate::db::stored::receipt::{RECEIVED_COLUMNS, Storing};
+use crate::db::stored::{Aggregate, LeaseTerms, LeasedMessage, Received, StoredRows};
+
+/// They stay until another kind of transaction begins, so that the next lease is one statement.
+const LEASE_SETTINGS: &[Setting] = &[
+    ("default_transaction_read_only", "off"),
+    ("default_transaction_isolation", "'read committed'"),
+    // The statistics of a queue are always stale, so the plan must not depend on them.
+    ("enable_seqscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_sort", "off"),
+    ("jit", "off"),
+    ("plan_cache_mode", "force_generic_plan"),
+    // If a crash takes the lease back, its token fits nothing any more.
+    ("synchronous_commit", "off"),
+    ("lock_timeout", "500"),
+    ("bytea_output", "hex"),
+];
+
+/// With arrays, because the server takes longer to plan a list than to run it.
+impl Storing for Postgres {
+    fn by_ids<'a>(
+        consumer: &'a str,
+        ids: &[&'a str],
+        text: impl FnOnce(&str) -> String,
+    ) -> Query<'a, Self> {
+        let ids = texts(ids.iter().copied().map(Some));
+        let by_ids =
+            format!("consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])");
+        Query::new(text(&by_ids)).id(consumer)
+    }
+
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
+        fn column<'a, T>(new: &[Received<'a>], value: impl Fn(&Received<'a>) -> T) -> Vec<T> {
+            new.iter().map(value).collect()
+        }
+        const DUE: &str = "timestamptz 'epoch' + due * interval '1 microsecond'";
+        let insert = format!(
+            "INSERT INTO {} ({RECEIVED_COLUMNS}) \
+             SELECT id, consumer, source, headers, payload, type, key, \
+                 CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, now(), now(), {DUE}, GREATEST(now(), {DUE}) \
+             FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due)",
+            rows.table
+        );
+        let insert = sqlx::query(AssertSqlSafe(insert))
+            .bind(column(new, |one| one.message.key.message_id))
+            .bind(column(new, |one| one.message.key.consumer))
+            .bind(column(new, |one| one.message.source))
+            .bind(column(new, |one| one.message.envelope.to_document()))
+            .bind(column(new, |one| &one.message.envelope.payload[..]))
+            .bind(column(new, |one| {
+                one.message.envelope.type_name().map(storable)
+            }))
+            .bind(column(new, |one| one.aggregate.map(Aggregate::as_str)))
+            .bind(column(new, Received::due));
+        Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
+    }
+}
+
+impl Leasing for Postgres {
+    async fn lease(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+        terms: &LeaseTerms<'_>,
+    ) -> sqlx::Result<Vec<LeasedMessage>> {
+        let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
+        let (most, duration) = (terms.most, terms.duration.as_micros());
+        let mut pipeline = between_transactions(conn, statements, state)?;
+        let is_first = !pipeline.state.is_set_for_leases;
+        if is_first {
+            push_begin(&mut pipeline, terms.begin, statements.worker_settings);
+            pipeline.set(LEASE_SETTINGS);
+        }
+        pipeline.execute(
+            Prepared::Lease,
+            format_args!("{consumer},{most},{worker},'{nonce}',{duration}"),
+        );
+        pipeline.extend(is_first.then_some("COMMIT"));
+        let rows = pipeline.run(conn).await?;
+        (state.is_open, state.is_set_for_leases) = (false, true);
+        rows.iter()
+            .map(|row| LeasedMessage::read(row, nonce))
+            .collect()
+    }
+}
+
+impl Advancing for Postgres {
+    async fn next_heads(
+        rows: &mut StoredRows<'_, Self>,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<Vec<i64>> {
+        let select = format!(
+            "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = 'waiting'",
+            keys = texts(keys.iter().copied().map(Some)),
+            first = first_in_line(rows.table, &text(consumer).to_string(), "asked.key"),
+        );
+        let heads = Answers::<Self>::to(rows.conn, select).await.into_rows()?;
+        heads.iter().map(|head| head.integer(0)).collect()
+    }
+}
+
+impl Notifying for Postgres {
+    const HAS_NOTIFY: bool = true;
+
+    async fn notify(rows: StoredRows<'_, Self>, consumer: &str) -> sqlx::Result<()> {
+        let notify = format!("NOTIFY {}, {}", channel(rows.table), text(consumer));
+        run::<Self>(rows.conn, notify).await
+    }
+
+    async fn listen(
+        pool: &PgPool,
+        statements: &Statements,
+        mut heard: impl FnMut(Heard<'_>) + Send,
+    ) -> sqlx::Result<()> {
+        let own = PgPoolOptions::new().connect_lazy_with((*pool.connect_options()).clone());
+        let mut listener = PgListener::connect_with(&own).await?;
+        listener.eager_reconnect(false);
+        let stored = channel(&statements.tables.messages);
+        // Without its schema, which an application's transaction does not know.
+        let outbox = channel(statements.tables.plain.outbox_name());
+        listener.listen_all([&*stored, &*outbox]).await?;
+        heard(Heard::Listening);
+        while let Some(notification) = listener.try_recv().await? {
+            heard(match notification.channel() == stored {
+                true => Heard::Stored(notification.payload()),
+                false => Heard::Published,
+            });
+        }
+        Ok(())
+    }
+}

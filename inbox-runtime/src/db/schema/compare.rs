@@ -1,0 +1,217 @@
+//! Puts each difference between a table and what is needed of it into one sentence.
+
+use inbox_core::Tables;
+
+use super::found::{Catalog, Column, Index, Table, Unfit, bare};
+use super::needed::{Content, Filled, Needed, needed};
+use crate::db::inspect::Finding;
+
+const RUN_MIGRATIONS: &str = "run `inbox_runtime::migrate(&pool)` or add `.migrate_on_start()`";
+
+pub(crate) async fn check_tables<Db: Catalog>(
+    conn: &mut Db::Connection,
+    tables: &Tables,
+    schema: &str,
+) -> sqlx::Result<Vec<Finding>> {
+    let (mut findings, mut missing) = (Vec::new(), Vec::new());
+    for needed in needed(tables, Db::CLAIMS_HAVE_NONCE) {
+        let sentence = |end: String| format!("the table {:?} {end}", needed.name);
+        let problems = match Db::describe(conn, schema, needed.name).await? {
+            None => {
+                missing.push(format!("{:?}", needed.name));
+                continue;
+            }
+            Some(Err(Unfit(why))) => vec![why],
+            Some(Ok(table)) => {
+                findings.extend(
+                    slow_purge(&needed, &table)
+                        .map(sentence)
+                        .map(Finding::warning),
+                );
+                problems::<Db>(&needed, &table)
+            }
+        };
+        findings.extend(problems.into_iter().map(sentence).map(Finding::problem));
+    }
+    let missing = match &*missing {
+        [] => return Ok(findings),
+        [one] => format!("the table {one} does not exist"),
+        several => format!("the tables {} do not exist", several.join(", ")),
+    };
+    findings.insert(
+        0,
+        Finding::problem(format!(
+            "{missing}; if this is the right database, {RUN_MIGRATIONS}"
+        )),
+    );
+    Ok(findings)
+}
+
+fn problems<Db: Catalog>(needed: &Needed<'_>, table: &Table) -> Vec<String> {
+    let mut problems = table.flaws.clone();
+    let mut missing: Vec<_> = needed.columns.iter().map(|(name, ..)| *name).collect();
+    for column in &table.columns {
+        missing.retain(|name| *name != column.name);
+        let problem = match needed
+            .columns
+            .iter()
+            .find(|(name, ..)| *name == column.name)
+        {
+            Some(&(_, content, filled)) => {
+                wrong_type::<Db>(column, content).or_else(|| wrongly_filled::<Db>(column, filled))
+            }
+            None => never_filled(column),
+        };
+        problems.extend(problem.map(|problem| format!("has a column {} {problem}", column.name)));
+    }
+    if !missing.is_empty() {
+        problems.push(format!(
+            "is older than this version: it has no column {}; {RUN_MIGRATIONS}",
+            missing.join(", ")
+        ));
+    }
+    // A key that is missing with its column is not a second problem.
+    if !needed
+        .keys
+        .concat()
+        .iter()
+        .any(|part| missing.contains(part))
+    {
+        problems.extend(wrong_keys(needed, table));
+    }
+    if table.cascades {
+        problems.push(
+            "has a foreign key with ON DELETE CASCADE: its rows could go while they are needed; drop that key"
+                .to_owned(),
+        );
+    }
+    let mut denied = table.denied.clone();
+    denied.retain(|privilege| needed.privileges.contains(&privilege.as_str()));
+    if !denied.is_empty() {
+        problems.push(format!(
+            "refuses statements of the pool's user; grant {} on it",
+            denied.join(", ")
+        ));
+    }
+    problems
+}
+
+fn wrong_type<Db: Catalog>(column: &Column, content: Content) -> Option<String> {
+    let right = Db::type_for(content);
+    if !Db::holds(column, content) {
+        return Some(format!(
+            "of the type {}: it would refuse, cut or change some values; make it {right}",
+            column.type_name
+        ));
+    }
+    let collation = column.loose_collation.as_ref()?;
+    matches!(content, Content::Id(_)).then(|| {
+        format!(
+            "with the collation {collation}: values that differ in case, accents or trailing spaces could be taken \
+             for the same; make it {right}"
+        )
+    })
+}
+
+fn wrongly_filled<Db: Catalog>(column: &Column, filled: Filled) -> Option<String> {
+    let default = column.default.as_deref();
+    let remedy = match filled {
+        Filled::WithSerial if !column.is_serial => {
+            return Some(
+                "that does not number the rows by itself; declare it as the migrations do"
+                    .to_owned(),
+            );
+        }
+        Filled::Sometimes if !column.is_nullable => {
+            return Some(
+                "that is NOT NULL: not every row has a value for it; allow NULL".to_owned(),
+            );
+        }
+        Filled::Sometimes if default.is_some() => "drop the default".to_owned(),
+        Filled::ByDefault(literal) if default.map(bare) != Some(bare(literal)) => {
+            format!("give it the default {literal}")
+        }
+        Filled::WithNow if !default.is_some_and(|default| Db::is_now(&default.to_lowercase())) => {
+            format!("give it the default ({})", Db::CURRENT_TIME)
+        }
+        _ => return None,
+    };
+    let found = match default {
+        Some(default) => &format!("with the default {default}"),
+        None => "without a default",
+    };
+    Some(format!(
+        "{found}: new rows could get a wrong value; {remedy}"
+    ))
+}
+
+/// Of a column that somebody added.
+fn never_filled(column: &Column) -> Option<String> {
+    (!column.is_nullable && column.default.is_none() && !column.is_serial).then(|| {
+        "that is NOT NULL, and that the inbox does not write; give it a default, or allow NULL"
+            .to_owned()
+    })
+}
+
+/// Rows must conflict if they are the same by a key of ours, and only then.
+fn wrong_keys(needed: &Needed<'_>, table: &Table) -> Vec<String> {
+    let mut found: Vec<_> = table
+        .indexes
+        .iter()
+        .filter(|index| index.is_unique)
+        .collect();
+    let mut problems = Vec::new();
+    for key in needed.keys {
+        let is_it = |index: &&Index| {
+            index.has_all(key)
+                && index.parts.len() == key.len()
+                && index.gap.is_none()
+                && index.defect.is_none()
+        };
+        if found.iter().any(is_it) {
+            continue;
+        }
+        let is_meant = |index: &&Index| key.iter().any(|column| index.has(column));
+        let remedy = match found.iter().position(is_meant).map(|at| found.remove(at)) {
+            Some(index) => format!("add one in place of {}", described(index)),
+            None => "add one, as its primary key if it has none".to_owned(),
+        };
+        problems.push(format!(
+            "has no unique key on ({}): nothing else tells a duplicate from a new row; {remedy}",
+            key.join(", ")
+        ));
+    }
+    for index in found {
+        let is_implied = needed.keys.iter().any(|key| index.has_all(key))
+            || table
+                .columns
+                .iter()
+                .any(|column| column.never_repeats() && index.has(&column.name));
+        if !is_implied || index.defect.is_some() {
+            problems.push(format!(
+                "has {}: it could refuse a new row, or take it for a duplicate; drop it",
+                described(index)
+            ));
+        }
+    }
+    problems
+}
+
+fn described(index: &Index) -> String {
+    let flaw = index.defect.as_ref().or(index.gap.as_ref());
+    format!(
+        "the key {:?} that is on ({}){}",
+        index.name,
+        index.parts.join(", "),
+        flaw.map(|flaw| format!(" and {flaw}")).unwrap_or_default()
+    )
+}
+
+fn slow_purge(needed: &Needed<'_>, table: &Table) -> Option<String> {
+    let time = needed.expires_by?;
+    let serves =
+        |index: &Index| index.gap.is_none() && index.parts.first().is_some_and(|part| part == time);
+    (!table.indexes.iter().any(serves)).then(|| {
+        format!("has no index on ({time}): each batch of the purge reads all of it; create one")
+    })
+}

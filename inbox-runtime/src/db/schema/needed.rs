@@ -1,0 +1,227 @@
+//! What the statements rely on in each table. The migrations are one way to meet it.
+
+use Content::{Bytes, Id, Integer, Text, Time};
+use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
+
+use inbox_core::{ConsumerName, MAX_ID_BYTES, Tables};
+
+use crate::db::dead_letter::FailureText;
+
+/// What a column must give back unchanged. Sizes are bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Text that equals no other text.
+    Id(usize),
+    Text(usize),
+    Bytes(usize),
+    Integer(usize),
+    /// A moment that is the same in every time zone.
+    Time,
+}
+
+/// How a new row gets its value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Filled {
+    Always,
+    /// It is NULL otherwise.
+    Sometimes,
+    /// With this literal.
+    ByDefault(&'static str),
+    WithNow,
+    WithSerial,
+}
+
+pub(super) type NeededColumn = (&'static str, Content, Filled);
+
+pub(super) struct Needed<'a> {
+    pub(super) name: &'a str,
+    pub(super) columns: Vec<NeededColumn>,
+    /// The unique keys.
+    pub(super) keys: &'static [&'static [&'static str]],
+    /// The column by which the purge finds rows.
+    pub(super) expires_by: Option<&'static str>,
+    /// Those of a running inbox; an operator's acts need more.
+    pub(super) privileges: &'static [&'static str],
+}
+
+const MESSAGE_ID: Content = Id(MAX_ID_BYTES);
+const CONSUMER: Content = Id(ConsumerName::MAX_BYTES);
+const NAME: Content = Text(255);
+const NOTE: Content = Text(FailureText::MAX_BYTES);
+const HEADERS: Content = Text(1 << 30);
+const PAYLOAD: Content = Bytes(1 << 30);
+const IDENTITY: &[&str] = &["message_id", "consumer_name"];
+
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9] {
+    let mut claims = Needed {
+        name: tables.processed_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("received_at", Time, WithNow),
+            ("message_type", NOTE, Sometimes),
+            ("correlation_id", NOTE, Sometimes),
+            ("payload_hash", Bytes(33), Always),
+            ("answer", PAYLOAD, Sometimes),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("received_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    if claims_have_nonce {
+        claims.columns.push(("claim_nonce", Integer(8), Always));
+    }
+    let dead_letters = Needed {
+        name: tables.dead_letters_name(),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("entry_key", Bytes(32), Always),
+            ("source", NAME, Always),
+            ("consumer_name", CONSUMER, Sometimes),
+            ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("handler", NAME, Sometimes),
+            ("reason", Text(32), Always),
+            ("failure", NOTE, Always),
+            ("attempts", Integer(4), Always),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("first_failed_at", Time, Always),
+            ("last_failed_at", Time, WithNow),
+            ("replayed_at", Time, Sometimes),
+            ("replayed_by", NAME, Sometimes),
+            ("replays", Integer(4), ByDefault("0")),
+        ],
+        keys: &[&["id"], &["entry_key"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let attempts = Needed {
+        name: tables.attempts_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("attempts", Integer(4), Always),
+            ("first_failed_at", Time, WithNow),
+            ("last_failed_at", Time, WithNow),
+            ("last_failure", NOTE, Always),
+            ("starts", Integer(4), ByDefault("0")),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("last_failed_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let messages = Needed {
+        name: tables.messages_name(),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("consumer_name", CONSUMER, Always),
+            ("message_id", MESSAGE_ID, Always),
+            ("source", NAME, Always),
+            ("status", Text(10), ByDefault("'pending'")),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("stored_at", Time, WithNow),
+            ("next_attempt_at", Time, Always),
+            ("claimed_at", Time, Sometimes),
+            ("claimed_by", Text(32), Sometimes),
+            ("claim_token", Text(32), Sometimes),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("received_at", Time, Sometimes),
+            ("not_before", Time, Sometimes),
+            ("done_at", Time, Sometimes),
+            ("lost_leases", Integer(4), ByDefault("0")),
+        ],
+        keys: &[&["id"], IDENTITY],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let locks = Needed {
+        name: tables.locks_name(),
+        columns: vec![("name", Id(255), Always)],
+        keys: &[&["name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let replays = Needed {
+        name: tables.replays_name(),
+        columns: vec![
+            ("replay_id", Id(255), Always),
+            ("messages_table", Id(Tables::MAX_BYTES), Always),
+            ("replayed_by", NAME, Always),
+            ("reason", NOTE, Always),
+            ("selection", Text(1 << 30), Always),
+            ("messages", Integer(8), Always),
+            ("last_row", Integer(8), Always),
+            ("started_at", Time, Always),
+            ("finished_at", Time, Sometimes),
+        ],
+        keys: &[&["replay_id", "messages_table"]],
+        expires_by: None,
+        privileges: &[],
+    };
+    let outbox = Needed {
+        name: tables.outbox_name(),
+        columns: vec![
+            ("id", Integer(8), WithSerial),
+            ("message_id", MESSAGE_ID, Always),
+            ("destination", NOTE, Always),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("created_at", Time, WithNow),
+            ("status", Text(10), Always),
+            ("held_key", Id(MAX_ID_BYTES), Sometimes),
+            ("next_attempt_at", Time, Sometimes),
+            ("attempts", Integer(4), ByDefault("0")),
+            ("failure", NOTE, Sometimes),
+            ("unroutable_since", Time, Sometimes),
+            ("sent_at", Time, Sometimes),
+        ],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let steps = Needed {
+        name: tables.steps_name(),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("step", Id(MAX_ID_BYTES), Always),
+            ("signature", NOTE, Sometimes),
+            ("answer", PAYLOAD, Sometimes),
+            ("payload_hash", Bytes(33), Sometimes),
+            ("leased_by", Text(32), Always),
+            ("leased_until", Time, Always),
+            ("written_at", Time, Always),
+        ],
+        keys: &[&["message_id", "consumer_name", "step"]],
+        expires_by: Some("written_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let reports = Needed {
+        name: tables.reports_name(),
+        columns: vec![
+            ("kind", Id(32), Always),
+            ("name", Id(255), Always),
+            ("report", HEADERS, Always),
+            ("written_at", Time, Always),
+            ("expires_at", Time, Always),
+        ],
+        keys: &[&["kind", "name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    [
+        claims,
+        dead_letters,
+        attempts,
+        messages,
+        locks,
+        replays,
+        outbox,
+        steps,
+        reports,
+    ]
+}

@@ -1,0 +1,93 @@
+//! Checks SQLite's file, tables and settings at start-up, as a connection of the pool sees them.
+
+use inbox_core::Tables;
+use sqlx::{Sqlite, SqliteConnection};
+
+use super::dialect::Statements;
+use crate::db::dialect::TableNames;
+use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::schema::check_tables;
+
+const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
+
+pub(super) async fn inspect(
+    conn: &mut SqliteConnection,
+    tables: &Tables,
+    requisites: &Requisites,
+) -> sqlx::Result<Inspection<Sqlite>> {
+    let mut findings = Vec::new();
+    if let Some(schema) = tables.schema_name() {
+        findings.push(Finding::problem(format!(
+            "SQLite has no schemas: remove `.schema({schema:?})`"
+        )));
+    }
+    if requisites.behind_pooler {
+        findings.push(Finding::problem(
+            "SQLite has no poolers: remove `.behind_transaction_pooler()`",
+        ));
+    }
+    let file: Option<String> =
+        sqlx::query_scalar("SELECT file FROM pragma_database_list WHERE name = 'main'")
+            .fetch_optional(&mut *conn)
+            .await?;
+    if file.is_none_or(|file| file.is_empty()) {
+        findings.push(Finding::problem(
+            "the SQLite database is in memory: it is gone with its connection and not shared between the pool's \
+             connections; open a file, for example `sqlite://inbox.db?mode=rwc`",
+            ));
+    }
+    findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
+    check_settings(conn, &mut findings).await?;
+    Ok(Inspection {
+        findings,
+        statements: Statements {
+            tables: TableNames::new::<Sqlite>(tables, "main"),
+            claim_timeout: requisites.claim_timeout,
+        },
+        largest_payload: (SQLITE_MAX_LENGTH - BESIDE_PAYLOAD, "the largest row"),
+    })
+}
+
+async fn check_settings(
+    conn: &mut SqliteConnection,
+    findings: &mut Vec<Finding>,
+) -> sqlx::Result<()> {
+    let journal: String = sqlx::query_scalar("PRAGMA journal_mode")
+        .fetch_one(&mut *conn)
+        .await?;
+    if journal == "off" {
+        findings.push(Finding::problem(
+            "journal_mode = off: what a handler that failed did is not rolled back; set it to wal",
+        ));
+    }
+    if journal == "memory" {
+        findings.push(Finding::warning(
+            "journal_mode = memory: a crash can corrupt the database after a message was acked; set it to wal",
+            ));
+    }
+    let locking: String = sqlx::query_scalar("PRAGMA locking_mode")
+        .fetch_one(&mut *conn)
+        .await?;
+    if locking == "exclusive" {
+        findings.push(Finding::problem(
+            "locking_mode = exclusive: one connection of the pool would keep all others from the file; set it to \
+             normal",
+            ));
+    }
+    let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
+        .fetch_one(&mut *conn)
+        .await?;
+    if synchronous < 2 {
+        let name = if synchronous == 1 { "NORMAL" } else { "OFF" };
+        findings.push(Finding::warning(format!(
+            "synchronous = {name}: a power cut can lose a commit after its message was acked; set it to FULL"
+            )));
+    }
+    if journal == "delete" && synchronous == 2 {
+        findings.push(Finding::warning(
+            "journal_mode = delete with synchronous = FULL: a power cut can bring the journal back, and undo a commit \
+             after its message was acked; set journal_mode to wal, or synchronous to EXTRA",
+            ));
+    }
+    Ok(())
+}

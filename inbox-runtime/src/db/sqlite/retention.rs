@@ -1,0 +1,116 @@
+//! A batch of the purge on SQLite, where the write lock lets one process purge at a time.
+
+use sqlx::{Connection as _, Sqlite, SqliteConnection};
+
+use super::dialect::Statements;
+use super::session::replace_busy_timeout;
+use crate::db::dialect::TableNames;
+use crate::db::driver::Query;
+use crate::db::retention::{
+    Expiring, LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, is_needed,
+};
+use crate::db::time::microseconds;
+
+impl Retention for Sqlite {
+    async fn purge(
+        conn: &mut SqliteConnection,
+        statements: &Statements,
+        batch: &PurgeBatch<'_>,
+    ) -> sqlx::Result<Purged> {
+        let busy_timeout = replace_busy_timeout(conn, LOCK_WAIT).await?;
+        let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
+        let cutoff =
+            Query::<Self>::new("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', $1 / 1e6, 'unixepoch')");
+        let cutoff = cutoff.integer(microseconds(batch.cutoff));
+        let cutoff = cutoff.one(&mut tx).await?.text(0)?;
+        let [examine, delete] = examine_and_delete(&statements.tables, batch.rows).map(|text| {
+            Query::<Self>::new(text)
+                .text(batch.from.map_or("", |from| &from.at))
+                .text(&*cutoff)
+                .integer(batch.limit)
+                .integer(batch.from.map_or(0, |from| from.kept))
+        });
+        let row = examine.one(&mut tx).await?;
+        let removed = delete.execute(&mut tx).await?;
+        tx.commit().await?;
+        replace_busy_timeout(conn, busy_timeout).await?;
+        let (last, kept) = (row.optional_text(1)?, row.integer(2)?);
+        Ok(Purged::Rows {
+            examined: row.integer(0)?,
+            removed,
+            next: last.map(|at| PurgePosition::after(batch.from, at, kept)),
+        })
+    }
+}
+
+fn examine_and_delete(tables: &TableNames, rows: Expiring) -> [String; 2] {
+    let (table, time) = rows.table_and_time(tables);
+    let key = rows.key().join(", ");
+    // A time written by hand may sort before the cutoff and mean a later one, or none at all.
+    let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
+    let examined = format!(
+        "SELECT {key}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
+         WHERE {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
+        is_needed(rows, tables)
+    );
+    [
+        format!(
+            "WITH examined AS MATERIALIZED ({examined}) \
+             SELECT count(*), max(at), count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
+             FROM examined"
+        ),
+        format!(
+            "DELETE FROM {table} WHERE ({key}) IN \
+             (SELECT {key} FROM ({examined}) WHERE NOT is_needed)"
+        ),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::sqlite::migrate::migrate;
+    use inbox_core::Tables;
+
+    async fn plan(conn: &mut SqliteConnection, statement: &str) -> Vec<String> {
+        let explain = Query::<Sqlite>::new(format!("EXPLAIN QUERY PLAN {statement}"));
+        let explain = explain.text("").text("2").integer(10).integer(0);
+        let rows = explain.all(conn).await.unwrap();
+        rows.iter().map(|row| row.text(3).unwrap()).collect()
+    }
+
+    /// Whatever the database knows of its tables: its planner looks at them only when told to (ANALYZE).
+    #[tokio::test]
+    async fn expired_rows_are_found_by_the_index_on_their_time() {
+        let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let tables = Tables::default();
+        migrate(&mut conn, &tables).await.unwrap();
+        let tables = TableNames::new::<Sqlite>(&tables, "main");
+        for (rows, index) in [
+            (
+                Expiring::Claims,
+                "inbox_processed_messages_received_at (received_at>? AND received_at<?)",
+            ),
+            (
+                Expiring::Attempts,
+                "inbox_attempts_last_failed_at (last_failed_at>? AND last_failed_at<?)",
+            ),
+            (Expiring::Stored, "(done_at>? AND done_at<?)"),
+            (Expiring::Sent, "(sent_at>? AND sent_at<?)"),
+            (Expiring::Steps, "(written_at>? AND written_at<?)"),
+        ] {
+            for statement in &examine_and_delete(&tables, rows) {
+                let plan = plan(&mut conn, statement).await;
+                assert!(plan.iter().any(|step| step.contains(index)), "{plan:#?}");
+                for step in &plan {
+                    // The rows examined may be, which are few.
+                    let is_whole = step.strip_prefix("SCAN ").is_some_and(|what| {
+                        !what.starts_with("examined") && !what.starts_with('(')
+                    });
+                    let sorts = step.contains("TEMP B-TREE");
+                    assert!(!is_whole && !sorts, "{step} in {plan:#?}");
+                }
+            }
+        }
+    }
+}

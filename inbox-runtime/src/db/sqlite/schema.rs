@@ -1,0 +1,116 @@
+//! Describes a table from SQLite's pragmas.
+
+use inbox_core::__private::Backend as _;
+use sqlx::{Sqlite, SqliteConnection};
+
+use crate::db::driver::{Query, one_row};
+use crate::db::schema::{Catalog, Column, Content, Index, Table, Unfit};
+
+const TABLE: &str = "
+    SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END,
+        EXISTS (SELECT 1 FROM pragma_foreign_key_list($1, $2) WHERE on_delete = 'CASCADE')
+    FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')";
+
+/// A primary key without an index is the rowid.
+const COLUMNS: &str = "
+    SELECT lower(name), upper(type), NULL, NULL, NOT \"notnull\", dflt_value,
+        pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk')
+    FROM pragma_table_info($1, $2)";
+
+/// A key's own ON CONFLICT needs no look: that of our statements comes first.
+const INDEXES: &str = "
+    SELECT list.name, list.\"unique\", iif(partial, 'covers only some rows', NULL), NULL,
+        coalesce(lower(part.name), 'an expression') || iif(upper(coll) = 'BINARY', '', ' COLLATE ' || upper(coll)), seqno
+    FROM pragma_index_list($1, $2) AS list, pragma_index_xinfo(list.name, $2) AS part WHERE part.key
+    UNION ALL SELECT 'rowid', 1, NULL, NULL, lower(name), 0 FROM pragma_table_info($1, $2)
+    WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk')
+    ORDER BY 1, 6";
+
+impl Catalog for Sqlite {
+    async fn describe(
+        conn: &mut SqliteConnection,
+        schema: &str,
+        name: &str,
+    ) -> sqlx::Result<Option<Result<Table, Unfit>>> {
+        let select = |text: &str| Query::<Self>::new(text).text(name).text(schema);
+        let Some(row) = select(TABLE).optional(conn).await? else {
+            return Ok(None);
+        };
+        if let Some(kind) = row.optional_text(0)? {
+            return Ok(Some(Err(Unfit::being(&kind))));
+        }
+        let mut table = Table {
+            indexes: Index::read_all(&select(INDEXES).all(conn).await?)?,
+            cascades: row.flag(1)?,
+            ..Table::default()
+        };
+        for row in select(COLUMNS).all(conn).await? {
+            let mut column = Column::read(&row)?;
+            column.loose_collation = loose_collation(conn, name, &column.name).await?;
+            if let Some(collation) = &column.loose_collation {
+                // An index that only follows its column is not a second problem.
+                let inherited = format!("{} COLLATE {collation}", column.name);
+                let parts = table.indexes.iter_mut().flat_map(|index| &mut index.parts);
+                for part in parts.filter(|part| **part == inherited) {
+                    part.clone_from(&column.name);
+                }
+            }
+            table.columns.push(column);
+        }
+        Ok(Some(Ok(table)))
+    }
+
+    /// By the rules of affinity: <https://www.sqlite.org/datatype3.html#determination_of_column_affinity>.
+    fn holds(column: &Column, content: Content) -> bool {
+        let has = |words: &[&str]| words.iter().any(|word| column.type_name.contains(word));
+        let is_text = has(&["CHAR", "CLOB", "TEXT"]);
+        let is_untouched = has(&["BLOB"]) || column.type_name.is_empty();
+        match content {
+            _ if has(&["INT"]) => matches!(content, Content::Integer(_)),
+            _ if has(&["REAL", "FLOA", "DOUB"]) => false,
+            // Any other type stores text that looks like a number as that number.
+            Content::Id(_) | Content::Text(_) => is_text || is_untouched,
+            Content::Bytes(_) | Content::Integer(_) => !is_text,
+            Content::Time => true,
+        }
+    }
+
+    fn type_for(content: Content) -> String {
+        String::from(match content {
+            Content::Id(_) => "TEXT COLLATE BINARY",
+            Content::Text(_) | Content::Time => "TEXT",
+            Content::Bytes(_) => "BLOB",
+            Content::Integer(_) => "INTEGER",
+        })
+    }
+
+    fn is_now(default: &str) -> bool {
+        let default = default.replace(' ', "").replace(",'subsec'", "");
+        matches!(
+            &*default,
+            "current_timestamp" | "datetime()" | "datetime('now')"
+        ) || (default.starts_with("strftime('%y-%m-%d")
+            && default.contains("%h:%m")
+            && default.ends_with(",'now')"))
+    }
+}
+
+/// No pragma tells a column's collation, but a UNION compares by that of its first SELECT.
+async fn loose_collation(
+    conn: &mut SqliteConnection,
+    table: &str,
+    column: &str,
+) -> sqlx::Result<Option<String>> {
+    let (table, column) = (Sqlite::quoted(table), Sqlite::quoted(column));
+    let equals = |other: &str| {
+        format!(
+            "(SELECT count(*) = 1 FROM (SELECT {column} FROM main.{table} WHERE 0 UNION SELECT 'a' UNION SELECT '{other}'))"
+        )
+    };
+    let select = format!(
+        "SELECT CASE WHEN {} THEN 'NOCASE' WHEN {} THEN 'RTRIM' END",
+        equals("A"),
+        equals("a ")
+    );
+    one_row::<Sqlite>(conn, select).await?.optional_text(0)
+}

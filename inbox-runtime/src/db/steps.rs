@@ -1,0 +1,214 @@
+//! The answers of calls to outside services. Until it has one, a step's row is a lease: no copy of the message calls too.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::__private::StepAnswer;
+use inbox_core::PayloadHash;
+
+use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
+use super::dialect::Dialect;
+use super::driver::Query;
+
+/// Under what one attempt at a message makes its calls.
+#[derive(Debug, Clone, Copy)]
+pub struct StepLease {
+    token: u64,
+    duration: Duration,
+}
+
+impl StepLease {
+    /// One that no other attempt has, and that runs out after `duration` unless it is renewed.
+    #[must_use]
+    pub fn new(duration: Duration) -> Self {
+        let token = fastrand::u64(..);
+        Self { token, duration }
+    }
+
+    fn token(self) -> String {
+        format!("'{:016x}'", self.token)
+    }
+
+    fn until<Db: Dialect>(self) -> String {
+        Db::now_plus(&self.duration.as_micros().to_string())
+    }
+}
+
+/// What an attempt finds when it comes to a step.
+#[derive(Debug)]
+pub enum StepState {
+    /// An earlier attempt has made the call.
+    Answered {
+        /// What it got.
+        answer: StepAnswer,
+        /// Of the message that it had, which may have been another one with this id.
+        payload_hash: Option<Vec<u8>>,
+    },
+    /// This one may make it.
+    Leased,
+    /// Another makes it now.
+    Elsewhere,
+}
+
+/// The steps of one message, in the open transaction.
+///
+/// # Errors
+///
+/// Every method fails with what the database answers.
+pub struct StepRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    table: &'c str,
+    key: ClaimKey<'c>,
+}
+
+impl<'c, Db: Dialect> StepRows<'c, Db> {
+    pub(crate) fn new(
+        conn: &'c mut Db::Connection,
+        statements: &'c Db::Statements,
+        key: ClaimKey<'c>,
+    ) -> Self {
+        let table = &Db::table_names(statements).steps;
+        Self { conn, table, key }
+    }
+
+    /// The answer of a step, if it has one.
+    pub async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
+        Ok(match self.state(step).await? {
+            StepState::Answered { answer, .. } => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// Whether somebody makes a call for this message now.
+    pub async fn is_leased(&mut self, longest: Duration) -> sqlx::Result<bool> {
+        let select = format!(
+            "SELECT 1 FROM {} WHERE {BY_KEY} AND answer IS NULL AND NOT ({}) LIMIT 1",
+            self.table,
+            has_run_out::<Db>(longest)
+        );
+        Ok(self.query(select).optional(self.conn).await?.is_some())
+    }
+
+    /// Of a step that is not ours.
+    async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
+        let select = format!(
+            "SELECT signature, answer, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND answer IS NOT NULL",
+            self.table
+        );
+        let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
+            return Ok(StepState::Elsewhere);
+        };
+        let (signature, json) = (row.text(0)?, row.bytes(1)?);
+        Ok(StepState::Answered {
+            answer: StepAnswer { signature, json },
+            payload_hash: row.optional_bytes(2)?,
+        })
+    }
+
+    /// Leases a step that has neither an answer nor a lease of another attempt.
+    pub async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
+        self.lock(step, lease).await?;
+        let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
+        let is_free = format!(
+            "leased_by = {token} OR {}",
+            has_run_out::<Db>(lease.duration)
+        );
+        let update = format!(
+            "UPDATE {} SET leased_by = {token}, leased_until = {until}, written_at = {now} \
+             WHERE {BY_KEY} AND step = $3 AND answer IS NULL AND ({is_free})",
+            self.table
+        );
+        if self.query(update).id(step).execute(self.conn).await? > 0 {
+            return Ok(StepState::Leased);
+        }
+        self.state(step).await
+    }
+
+    /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
+    pub async fn remember(
+        &mut self,
+        step: &str,
+        lease: StepLease,
+        answer: &StepAnswer,
+        payload_hash: &PayloadHash,
+    ) -> sqlx::Result<StepAnswer> {
+        self.lock(step, lease).await?;
+        let update = format!(
+            "UPDATE {} SET signature = $4, answer = $5, payload_hash = $6, written_at = {} \
+             WHERE {BY_KEY} AND step = $3 AND answer IS NULL",
+            self.table,
+            Db::CURRENT_TIME
+        );
+        let update = self
+            .query(update)
+            .id(step)
+            .text(&*answer.signature)
+            .bytes(&answer.json)
+            .bytes(payload_hash.as_bytes());
+        if update.execute(self.conn).await? > 0 {
+            return Ok(answer.clone());
+        }
+        self.answer(step).await?.ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Lets the lease of the steps that have no answer yet last for its duration from now.
+    pub async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
+        let update = format!(
+            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {}",
+            self.table,
+            lease.until::<Db>(),
+            Db::CURRENT_TIME,
+            are_unanswered(lease)
+        );
+        self.query(update).execute(self.conn).await.map(drop)
+    }
+
+    /// Ends it, so that the next attempt need not wait.
+    pub async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
+        let delete = format!("DELETE FROM {} WHERE {}", self.table, are_unanswered(lease));
+        self.query(delete).execute(self.conn).await.map(drop)
+    }
+
+    /// Locks the row of a step, and makes it under this lease if there is none.
+    async fn lock(&mut self, step: &str, lease: StepLease) -> sqlx::Result<()> {
+        let key = format!("{KEY_COLUMNS}, step");
+        let upsert = format!(
+            "INSERT INTO {} ({key}, leased_by, leased_until, written_at) VALUES ($1, $2, $3, {}, {}, {}) {}",
+            self.table,
+            lease.token(),
+            lease.until::<Db>(),
+            Db::CURRENT_TIME,
+            Db::on_conflict(self.table, &key, &[("step", "excluded.step")], "FALSE"),
+        );
+        self.query(upsert)
+            .id(step)
+            .execute(self.conn)
+            .await
+            .map(drop)
+    }
+
+    /// Planned each time, because the table grows from nothing.
+    fn query(&self, text: String) -> Query<'c, Db> {
+        self.key.query(text).uncached()
+    }
+}
+
+/// A lease from the future was dated by a clock that has been set back since.
+fn has_run_out<Db: Dialect>(longest: Duration) -> String {
+    let future = Db::now_plus(&longest.as_micros().to_string());
+    let is_over = Db::has_come("leased_until", Db::CURRENT_TIME);
+    format!("{is_over} OR written_at > {future}")
+}
+
+fn are_unanswered(lease: StepLease) -> String {
+    format!(
+        "{BY_KEY} AND answer IS NULL AND leased_by = {}",
+        lease.token()
+    )
+}
+
+impl<Db: Dialect> fmt::Debug for StepRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StepRows").field(&self.key).finish()
+    }
+}

@@ -1,0 +1,176 @@
+//! What an operator does to the row of a dead letter: list it if it stops its aggregate, queue, skip or remove it.
+//!
+//! Locks are taken in one order, here as by workers and receipts: claim, dead letter, order lock, row.
+
+use super::order::Advancing;
+use super::park::insert;
+use super::rows::StoredRows;
+use crate::db::claim::{BY_KEY, ClaimKey};
+use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
+use crate::db::dead_letters::DeadLetterStore as _;
+use crate::db::driver::Query;
+
+/// An aggregate whose messages wait behind a dead letter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoppedAggregate {
+    /// The number of the stored message that holds it up.
+    pub head: i64,
+    /// The consumer.
+    pub consumer: String,
+    /// The ordering key; `sha256:` and its hash if it has more than 255 bytes or a NUL.
+    pub ordering_key: String,
+    /// The message id of the head.
+    pub message_id: String,
+    /// The head's dead letter; `None` if it was deleted or closed by hand.
+    pub dead_letter: Option<DeadLetterEntry>,
+    /// How many messages wait behind the head, counted up to [`MAX_WAITING`](Self::MAX_WAITING).
+    pub waiting: u64,
+}
+
+impl StoppedAggregate {
+    /// Where the count of waiting messages ends: it stands for "so many or more".
+    pub const MAX_WAITING: u64 = 10_000;
+}
+
+/// What decides about a row that is locked.
+struct Locked {
+    id: i64,
+    status: String,
+    ordering_key: Option<String>,
+}
+
+impl<Db: Advancing> StoredRows<'_, Db> {
+    /// The stopped aggregates of one consumer or of all, whose heads come after the row `after`.
+    pub async fn stopped(
+        &mut self,
+        consumer: Option<&str>,
+        after: i64,
+        most: usize,
+    ) -> sqlx::Result<Vec<StoppedAggregate>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT id, consumer_name, message_id, ordering_key FROM {} WHERE status = 'stopped' \
+             AND ($1 IS NULL OR consumer_name = $1) AND id > {after} ORDER BY id LIMIT {most}",
+            self.table
+        ));
+        let mut aggregates = Vec::new();
+        for row in select.id(consumer).uncached().all(self.conn).await? {
+            let (consumer, message_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
+            let key = ClaimKey {
+                consumer: &consumer,
+                message_id: &message_id,
+            };
+            aggregates.push(StoppedAggregate {
+                head: row.integer(0)?,
+                dead_letter: self.open_letter(key).await?,
+                waiting: self.count_waiting(&consumer, &ordering_key).await?,
+                consumer,
+                ordering_key,
+                message_id,
+            });
+        }
+        Ok(aggregates)
+    }
+
+    /// Lets an aggregate go on without its head. Returns `false` if that no longer stops it.
+    pub async fn skip(&mut self, aggregate: &StoppedAggregate) -> sqlx::Result<bool> {
+        self.lock_order(&aggregate.consumer).await?;
+        let head = format!("id = {} AND status = 'stopped'", aggregate.head);
+        let is_skipped = self.update("status = 'dead'", &head).await? > 0;
+        self.line_up(&aggregate.consumer, &[&aggregate.ordering_key])
+            .await?;
+        Ok(is_skipped)
+    }
+
+    /// Copies the message of a dead letter here, due now. Returns `false` if its row is still to be tried.
+    pub async fn queue_dead_letter(&mut self, entry: &DeadLetterEntry) -> sqlx::Result<bool> {
+        // Without a key it is routed and identified anew. `LeasedMessage::only_for` reads this.
+        let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
+        let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
+        let key = ClaimKey::of_dead_letter(entry).unwrap_or(ClaimKey {
+            consumer: "",
+            message_id: &made_up,
+        });
+        // Asked first, because MySQL counts a row that an insert leaves alone as affected.
+        let out_of_line = match self.lock_row(key).await? {
+            None => None,
+            Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
+                row.ordering_key.map(|key| (row.id, key))
+            }
+            Some(_) => return Ok(false),
+        };
+        let values = format!(
+            "SELECT $1, $2, source, headers, payload, {}, message_type FROM {} WHERE id = $3",
+            Db::CURRENT_TIME,
+            Db::table_names(self.statements).dead_letters
+        );
+        let insert = key.query::<Db>(insert::<Db>(self.statements, &values));
+        let is_queued = insert.integer(entry.id).execute(self.conn).await? > 0;
+        if let Some((id, ordering_key)) = out_of_line {
+            self.update("status = 'waiting'", &format!("id = {id}"))
+                .await?;
+            self.line_up(key.consumer, &[&ordering_key]).await?;
+        }
+        Ok(is_queued)
+    }
+
+    /// Deletes the dead row under a key unless it still has a dead letter, and lets its aggregate go on.
+    pub async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        if let Some(row) = self.lock_row(key).await?
+            && matches!(&*row.status, "dead" | "stopped")
+            && self.open_letter(key).await?.is_none()
+        {
+            let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
+            delete.integer(row.id).execute(self.conn).await?;
+            self.line_up(key.consumer, row.ordering_key.as_deref().as_slice())
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn lock_row(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Locked>> {
+        self.lock_order(key.consumer).await?;
+        let select = format!(
+            "SELECT id, status, ordering_key FROM {} WHERE {BY_KEY} {}",
+            self.table,
+            Db::FOR_UPDATE
+        );
+        let Some(row) = key.query::<Db>(select).optional(self.conn).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Locked {
+            id: row.integer(0)?,
+            status: row.text(1)?,
+            ordering_key: row.optional_text(2)?,
+        }))
+    }
+
+    /// The oldest open dead letter that keeps a row dead. A collision is about another message.
+    async fn open_letter(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<DeadLetterEntry>> {
+        let select = key.query::<Db>(format!(
+            "SELECT min(id) FROM {} WHERE {BY_KEY} AND replayed_at IS NULL AND reason <> '{}'",
+            Db::table_names(self.statements).dead_letters,
+            DeadLetterReason::Collision
+        ));
+        match select.one(self.conn).await?.optional_integer(0)? {
+            Some(id) => Db::find_dead_letter(self.conn, self.statements, id).await,
+            None => Ok(None),
+        }
+    }
+
+    async fn count_waiting(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
+        // SQLite takes a partial index only if it is given the very condition.
+        let select = Query::<Db>::new(format!(
+            "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
+             AND status >= 'pending' AND status = 'waiting' LIMIT {}) AS behind",
+            self.table,
+            StoppedAggregate::MAX_WAITING
+        ));
+        select
+            .id(consumer)
+            .id(ordering_key)
+            .one(self.conn)
+            .await?
+            .integer(0)
+    }
+}

@@ -1,0 +1,76 @@
+//! Parks a message of an inline handler until its next attempt.
+
+use std::time::Duration;
+
+use inbox_core::Envelope;
+
+use super::rows::StoredRows;
+use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, KEY_COLUMNS, storable};
+use crate::db::dialect::Dialect;
+
+/// A message that is to wait in the database.
+#[derive(Debug, Clone, Copy)]
+pub struct WaitingMessage<'a> {
+    /// Consumer and id.
+    pub key: ClaimKey<'a>,
+    /// The source that delivered it.
+    pub source: &'a str,
+    /// The message.
+    pub envelope: &'a Envelope,
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Parks a message for `delay`. A row of its key that is still to be tried stays as it is.
+    pub async fn park(
+        &mut self,
+        message: &WaitingMessage<'_>,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        let values = format!("VALUES ($1, $2, $3, $4, $5, {}, $7)", Db::now_plus("$6"));
+        message
+            .key
+            .query::<Db>(insert::<Db>(self.statements, &values))
+            .text(message.source)
+            .text(message.envelope.to_document().as_str())
+            .bytes(&message.envelope.payload)
+            .integer(delay.as_micros())
+            .text(message.envelope.type_name().map(storable).as_deref())
+            .execute(self.conn)
+            .await?;
+        Ok(())
+    }
+
+    /// The payload of the message that is still to be tried under a key.
+    pub async fn open_payload(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Vec<u8>>> {
+        let select = format!(
+            "SELECT payload FROM {} WHERE {BY_KEY} AND {IS_OPEN}",
+            self.table
+        );
+        let row = key.query::<Db>(select).optional(self.conn).await?;
+        row.map(|row| row.bytes(0)).transpose()
+    }
+}
+
+/// The statement that inserts `values` as a pending message. It replaces only a row that has ended.
+pub(super) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> String {
+    let messages = &Db::table_names(statements).messages;
+    let changes = [
+        ("source", "excluded.source"),
+        ("headers", "excluded.headers"),
+        ("payload", "excluded.payload"),
+        ("message_type", "excluded.message_type"),
+        ("stored_at", Db::CURRENT_TIME),
+        ("next_attempt_at", "excluded.next_attempt_at"),
+        ("claimed_at", "NULL"),
+        ("claimed_by", "NULL"),
+        ("claim_token", "NULL"),
+        ("done_at", "NULL"),
+        ("lost_leases", "0"),
+        ("status", "'pending'"),
+    ];
+    let has_ended = format!("NOT ({messages}.{IS_OPEN})");
+    format!(
+        "INSERT INTO {messages} ({KEY_COLUMNS}, source, headers, payload, next_attempt_at, message_type) {values} {}",
+        Db::on_conflict(messages, KEY_COLUMNS, &changes, &has_ended)
+    )
+}

@@ -1,0 +1,125 @@
+//! Finds the messages that are due, and corrects their dates after a clock jump. Each statement runs outside any transaction.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::ConsumerName;
+
+use super::lease::is_due;
+use super::rows::{AT_ONCE, StoredRows};
+use crate::db::dialect::{Dialect, has_id, list};
+use crate::db::driver::one_row;
+use crate::db::time::moment;
+
+/// The condition for leases and reminders. MySQL's index begins with the status.
+const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
+
+/// What a look at the table found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Poll {
+    /// The database's time.
+    pub now: SystemTime,
+    /// Whether there is work for the reaper: a lease that has run out, or a turn that was not passed on.
+    pub has_stale: bool,
+    /// For each consumer, whether a message of it is due.
+    pub are_due: Vec<bool>,
+    /// How long until another message of any of them is.
+    pub next_due: Option<Duration>,
+}
+
+// These are texts without parameters: planned for the table as it is now, and safe behind a pooler.
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
+    pub async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
+        let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
+        // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
+        let in_a_day = Db::now_plus("86400000000");
+        let of_each = list(consumers, |consumer| {
+            let name = literal(consumer);
+            let pending =
+                format!("FROM {table} WHERE status = 'pending' AND consumer_name = {name}");
+            format!(
+                "(SELECT 1 {pending} AND {is_due} ORDER BY next_attempt_at LIMIT 1), \
+                 (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
+                  ORDER BY next_attempt_at LIMIT 1)",
+                time = Db::epoch_microseconds("next_attempt_at"),
+            )
+        });
+        // The last column makes a database that is read-only fail: for us it is down.
+        let select = format!(
+            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_due} ORDER BY claimed_at LIMIT 1), \
+             {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
+            for_update = Db::FOR_UPDATE,
+            time = Db::epoch_microseconds(now),
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        let (mut are_due, mut times) = (Vec::new(), Vec::new());
+        for n in 1..=consumers.len() {
+            are_due.push(row.flag(2 * n)?);
+            times.extend(row.optional_integer(2 * n + 1)?.map(moment));
+        }
+        let now = moment(row.integer(0)?);
+        Ok(Poll {
+            now,
+            has_stale: row.flag(1)?,
+            are_due,
+            next_due: times
+                .iter()
+                .filter_map(|time| time.duration_since(now).ok())
+                .min(),
+        })
+    }
+
+    /// Moves to the present what was stored or leased more than `tolerance` in the future, by a clock that has been
+    /// set back since: the message is due unless it names a time itself, the lease lasts for `lease` from now. Takes a
+    /// thousand of each at most, and returns whether there may be more.
+    pub async fn redate(
+        &mut self,
+        consumers: &[Option<ConsumerName>],
+        tolerance: Duration,
+        lease: Duration,
+    ) -> sqlx::Result<bool> {
+        let now = Db::CURRENT_TIME;
+        let [future, until] =
+            [tolerance, lease].map(|time| Db::now_plus(&time.as_micros().to_string()));
+        let names = list(consumers, literal);
+        let mut has_more = false;
+        for (is_misdated, changes) in [
+            (
+                format!(
+                    "status = 'pending' AND consumer_name IN ({names}) AND next_attempt_at > {future} \
+                     AND stored_at > {future}"
+                ),
+                format!("stored_at = {now}, next_attempt_at = COALESCE(not_before, {now})"),
+            ),
+            (
+                format!("{IS_CLAIMED} AND claimed_at > {future}"),
+                format!("claimed_at = {now}, next_attempt_at = {until}"),
+            ),
+        ] {
+            let ids = self.ids(&format!("{is_misdated} LIMIT {AT_ONCE}")).await?;
+            has_more |= self.update_found(ids, &changes, &is_misdated).await?;
+        }
+        Ok(has_more)
+    }
+
+    /// Changes rows that were read first, because an UPDATE that searches would lock what workers write. Returns
+    /// whether there may be more.
+    async fn update_found(
+        &mut self,
+        ids: Vec<i64>,
+        changes: &str,
+        if_still: &str,
+    ) -> sqlx::Result<bool> {
+        let found = ids.len();
+        if found > 0 {
+            self.update(changes, &format!("{} AND {if_still}", has_id(ids)))
+                .await?;
+        }
+        Ok(found == AT_ONCE)
+    }
+}
+
+/// A consumer's name needs no escapes.
+fn literal(consumer: &Option<ConsumerName>) -> String {
+    format!("'{}'", consumer.as_ref().map_or("", ConsumerName::as_str))
+}

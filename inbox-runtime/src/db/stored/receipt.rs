@@ -1,0 +1,177 @@
+//! Stores what a broker has delivered for a stored handler: one look at what is known, one insert for the rest.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use inbox_core::PayloadHash;
+
+use super::order::Aggregate;
+use super::park::WaitingMessage;
+use super::rows::StoredRows;
+use crate::db::claim::{is_blocking, storable};
+use crate::db::dialect::{Dialect, list};
+use crate::db::driver::Query;
+use crate::db::time::microseconds;
+
+/// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
+const LATEST: u128 = 253_370_764_800_000_000;
+
+pub(in crate::db) const RECEIVED_COLUMNS: &str = "message_id, consumer_name, source, headers, payload, message_type, \
+    ordering_key, status, stored_at, received_at, not_before, next_attempt_at";
+
+/// A message to store.
+#[derive(Debug, Clone, Copy)]
+pub struct Received<'a> {
+    /// The message, and who it is for.
+    pub message: WaitingMessage<'a>,
+    /// What it stays in order with.
+    pub aggregate: Option<&'a Aggregate>,
+    /// When it is due; `None`: at once.
+    pub not_before: Option<SystemTime>,
+}
+
+impl Received<'_> {
+    /// When it is due, in microseconds since 1970.
+    pub(in crate::db) fn due(&self) -> Option<i64> {
+        microseconds(self.not_before?).min(LATEST).try_into().ok()
+    }
+}
+
+/// The message that has the id of a received one already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Known {
+    /// Whether it is a dead letter. Otherwise it was processed, or is still to be.
+    pub is_dead: bool,
+    /// Whether the received one is no true copy.
+    pub has_other_payload: bool,
+}
+
+/// How a database takes many messages at once.
+pub trait Storing: Dialect {
+    /// The statement that `text` makes around the condition for these ids of a consumer.
+    fn by_ids<'a>(
+        consumer: &'a str,
+        ids: &[&'a str],
+        text: impl FnOnce(&str) -> String,
+    ) -> Query<'a, Self> {
+        let bound = list(0..ids.len(), |n| format!("${}", n + 2));
+        let query = Query::new(text(&format!(
+            "consumer_name = $1 AND message_id IN ({bound})"
+        )));
+        ids.iter().copied().fold(query.id(consumer), Query::id)
+    }
+
+    /// Inserts messages in their order, and returns how many.
+    fn insert(
+        rows: &mut StoredRows<'_, Self>,
+        new: &[Received<'_>],
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
+        async move {
+            let mut insert = Query::<Self>::new(format!(
+                "INSERT INTO {} ({RECEIVED_COLUMNS}) VALUES {}",
+                rows.table,
+                list(new.iter().enumerate(), values::<Self>),
+            ));
+            let envelopes = new.iter().map(|received| received.message.envelope);
+            let texts: Vec<_> = envelopes
+                .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
+                .collect();
+            for (
+                Received {
+                    message, aggregate, ..
+                },
+                (headers, kind),
+            ) in new.iter().zip(&texts)
+            {
+                insert = insert
+                    .id(message.key.message_id)
+                    .id(message.key.consumer)
+                    .text(message.source)
+                    .text(headers.as_str())
+                    .bytes(&message.envelope.payload)
+                    .text(kind.as_deref())
+                    .id(aggregate.map(Aggregate::as_str));
+            }
+            insert.uncached().execute(rows.conn).await
+        }
+    }
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Stores messages of one consumer, with different ids, in their order. Answers `None` for each that is new.
+    ///
+    /// One with an aggregate waits for [`advance`](Self::advance). A copy that is stored at the same moment makes
+    /// this fail with a unique violation, and is known at the next try.
+    pub async fn store(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+        let known = self.known(batch).await?;
+        let new = batch
+            .iter()
+            .zip(&known)
+            .filter(|(_, known)| known.is_none());
+        let new: Vec<_> = new.map(|(received, _)| *received).collect();
+        if !new.is_empty() && Db::insert(self, &new).await? != new.len() as u64 {
+            return Err(sqlx::Error::Protocol(
+                "a message was not stored (a trigger on the table?)".to_owned(),
+            ));
+        }
+        Ok(known)
+    }
+
+    async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+        let consumer = batch.first().map_or("", |first| first.message.key.consumer);
+        let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
+        let tables = Db::table_names(self.statements);
+        let select = Db::by_ids(consumer, &ids, |by_ids| {
+            format!(
+                "SELECT message_id, status, payload FROM {messages} WHERE {by_ids} \
+                 UNION ALL SELECT message_id, 'dead', payload FROM {dead_letters} WHERE {by_ids} AND {is_blocking} \
+                 UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_ids}",
+                messages = self.table,
+                dead_letters = tables.dead_letters,
+                is_blocking = is_blocking(),
+                processed = tables.processed,
+            )
+        });
+        let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
+        // Planned each time, because the tables grow from nothing.
+        for row in select.uncached().all(self.conn).await? {
+            match row.optional_text(1)? {
+                None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
+                Some(status) => rows
+                    .entry(row.text(0)?)
+                    .or_default()
+                    .push((status, row.bytes(2)?)),
+            }
+        }
+        let known = |received: &Received<'_>| {
+            let WaitingMessage { key, envelope, .. } = received.message;
+            let by_claim = claims.get(key.message_id).map(|hash| Known {
+                is_dead: false,
+                has_other_payload: PayloadHash::of(&envelope.payload).contradicts(hash.as_deref()),
+            });
+            by_claim.or(rows.get(key.message_id).map(|copies| Known {
+                is_dead: copies.iter().any(|(status, _)| status == "dead"),
+                has_other_payload: copies
+                    .iter()
+                    .all(|(_, payload)| *payload != envelope.payload),
+            }))
+        };
+        Ok(batch.iter().map(known).collect())
+    }
+}
+
+/// The values of the n-th row.
+fn values<Db: Dialect>((n, received): (usize, &Received<'_>)) -> String {
+    const BOUND: usize = 7;
+    let bound = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
+    let status = received.aggregate.map_or("pending", |_| "waiting");
+    let now = Db::CURRENT_TIME;
+    let times = match received.due() {
+        None => format!("NULL, {now}"),
+        Some(moment) => {
+            let at = Db::now_plus(&format!("({moment} - ({}))", Db::epoch_microseconds(now)));
+            format!("{at}, {}({now}, {at})", Db::GREATEST)
+        }
+    };
+    format!("({bound}, '{status}', {now}, {now}, {times})")
+}

@@ -1,0 +1,160 @@
+//! What the testing kit asks of tables that are its own: what is unfinished, what became of a message, and another time.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::__private::as_configured;
+use inbox_core::Tables;
+
+use super::claim::ClaimKey;
+use super::dialect::{Dialect, TableNames, age, list};
+use super::driver::{Query, one_row, run};
+use crate::db::dead_letter::DeadLetterReason;
+
+/// The tables on one connection. Each method runs by itself, and fails with what the database answers.
+pub struct TestRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    tables: &'c TableNames,
+}
+
+/// The work in the table of messages, as one statement saw it.
+#[derive(Debug, Clone, Copy)]
+pub struct WorkLeft {
+    /// A message is in work, or its aggregate has not advanced yet.
+    pub has_leases: bool,
+    /// There is work for the reaper.
+    pub has_stale: bool,
+    /// How long until the next message is due; zero if one is.
+    pub next_due: Option<Duration>,
+}
+
+/// What the tables know of one message and one consumer.
+#[derive(Debug, Clone)]
+pub struct MessageState {
+    /// The failure of its open dead letter.
+    pub dead_letter: Option<String>,
+    /// Whether it was processed.
+    pub is_claimed: bool,
+    /// Its last counted failure.
+    pub failure: Option<String>,
+}
+
+impl<'c, Db: Dialect> TestRows<'c, Db> {
+    /// The tables on this connection.
+    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let tables = Db::table_names(statements);
+        Self { conn, tables }
+    }
+
+    /// Drops all tables.
+    pub async fn drop_tables(conn: &mut Db::Connection, tables: &Tables) -> sqlx::Result<()> {
+        for (_, name) in tables.all() {
+            let table = as_configured::<Db>(tables, name);
+            run::<Db>(conn, format!("DROP TABLE IF EXISTS {table}")).await?;
+        }
+        Ok(())
+    }
+
+    /// Looks for work.
+    pub async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
+        let first = |condition: &str| {
+            let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
+            format!("(SELECT min({until}) FROM {messages} WHERE {condition})")
+        };
+        let firsts = list(["claimed_at IS NOT NULL", "status = 'pending'"], first);
+        let row = one_row::<Db>(self.conn, format!("SELECT {firsts}")).await?;
+        let (lease, due) = (row.optional_integer(0)?, row.optional_integer(1)?);
+        Ok(WorkLeft {
+            has_leases: lease.is_some(),
+            has_stale: lease.is_some_and(|left| left <= 0),
+            next_due: due.map(|left| Duration::from_micros(left.try_into().unwrap_or(0))),
+        })
+    }
+
+    /// What became of a message.
+    pub async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
+        const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
+        let select = Query::<Db>::new(format!(
+            "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL ORDER BY id DESC LIMIT 1), \
+             (SELECT 1 FROM {} {KEY}), (SELECT last_failure FROM {} {KEY} AND attempts > 0)",
+            self.tables.dead_letters, self.tables.processed, self.tables.attempts,
+        ));
+        let row = select
+            .id(key.message_id)
+            .id(key.consumer)
+            .one(self.conn)
+            .await?;
+        Ok(MessageState {
+            dead_letter: row.optional_text(0)?,
+            is_claimed: row.flag(1)?,
+            failure: row.optional_text(2)?,
+        })
+    }
+
+    /// The failure of the latest dead letter with this reason.
+    pub async fn last_dead_letter(
+        &mut self,
+        reason: DeadLetterReason,
+    ) -> sqlx::Result<Option<String>> {
+        let select = format!(
+            "SELECT (SELECT failure FROM {} WHERE reason = '{}' ORDER BY last_failed_at DESC, id DESC LIMIT 1)",
+            self.tables.dead_letters,
+            reason.as_str(),
+        );
+        Query::<Db>::new(select)
+            .one(self.conn)
+            .await?
+            .optional_text(0)
+    }
+
+    /// Makes what waits older. Every decision about time compares a row with the database's clock, so that is as if
+    /// the time had passed.
+    pub async fn age(&mut self, time: Duration) -> sqlx::Result<()> {
+        let tables = self.tables;
+        // The messages last: once they are due, they may run.
+        for (table, columns) in [
+            (&tables.attempts, &["first_failed_at", "last_failed_at"][..]),
+            (&tables.outbox, &["next_attempt_at"]),
+            (
+                &tables.messages,
+                &["stored_at", "received_at", "not_before", "next_attempt_at"],
+            ),
+        ] {
+            let changes = list(columns, |column| {
+                let earlier =
+                    Db::now_plus(&format!("({} - {})", until::<Db>(column), time.as_micros()));
+                format!("{column} = CASE WHEN {column} IS NOT NULL THEN {earlier} END")
+            });
+            run::<Db>(self.conn, format!("UPDATE {table} SET {changes}")).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the leases that a dead process has left.
+    pub async fn expire_leases(&mut self) -> sqlx::Result<()> {
+        let (
+            TableNames {
+                messages, steps, ..
+            },
+            past,
+        ) = (self.tables, Db::now_plus("-1000"));
+        for update in [
+            format!("UPDATE {steps} SET leased_until = {past}"),
+            format!("UPDATE {messages} SET next_attempt_at = {past} WHERE claimed_at IS NOT NULL"),
+        ] {
+            run::<Db>(self.conn, update).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The microseconds until a time.
+fn until<Db: Dialect>(time: &str) -> String {
+    format!("-({})", age::<Db>(time))
+}
+
+impl<Db: Dialect> fmt::Debug for TestRows<'_, Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TestRows").field(&self.tables).finish()
+    }
+}

@@ -1,0 +1,483 @@
+//! The runtime's side of a worker's connection.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::__private::{ErrorClass, OutboxName, StatementFault, Target, WorkerTx, chain};
+use inbox_core::{Envelope, HandlerError, Headers, MessageId, Publisher, Response, Tx};
+use sqlx::Pool;
+
+use crate::db::claim::{self, NextClaimed};
+use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
+use crate::db::driver::check_depth;
+use crate::db::{
+    ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, Existing, FoundClaim, InboxDatabase,
+    LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, RoundBegin, StepRows, StoredRows,
+    TransactionOptions, answer, attempts, commit,
+};
+
+/// The statements of one inbox, resolved at start-up and shared by its sessions.
+pub struct Layout<Db: InboxDatabase> {
+    statements: Db::Statements,
+    target: Arc<Target>,
+    fault: Option<Arc<StatementFault>>,
+}
+
+impl<Db: InboxDatabase> Layout<Db> {
+    /// A layout from what start-up found.
+    #[must_use]
+    pub fn new(statements: Db::Statements) -> Self {
+        let tables = Db::table_names(&statements);
+        let target = Arc::new(Target::new(OutboxName {
+            quoted: tables.outbox.clone(),
+            plain: tables.plain.outbox_name().to_owned(),
+        }));
+        Self {
+            statements,
+            target,
+            fault: None,
+        }
+    }
+
+    /// Says what checks the messages that handlers publish, how large they may be, and whether other processes are told.
+    #[must_use]
+    pub fn publishing(
+        mut self,
+        publisher: Option<Arc<dyn Publisher>>,
+        largest_payload: u64,
+        notifies: bool,
+    ) -> Self {
+        self.target = Arc::new(Target {
+            outbox: self.target.outbox.clone(),
+            publisher,
+            notifies,
+            largest_payload,
+        });
+        self
+    }
+
+    /// Lets a test fail statements of handlers.
+    #[must_use]
+    pub fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
+        self.fault = fault;
+        self
+    }
+
+    /// The statements.
+    #[must_use]
+    pub const fn statements(&self) -> &Db::Statements {
+        &self.statements
+    }
+
+    /// The text that begins a transaction with these options; built once, because a worker uses it for every
+    /// message.
+    #[must_use]
+    pub fn begin_text(&self, options: &TransactionOptions) -> Arc<str> {
+        Db::begin_text(&self.statements, options).into()
+    }
+
+    /// How many bytes the database takes as one value.
+    #[must_use]
+    pub fn largest_payload(&self) -> u64 {
+        self.target.largest_payload
+    }
+
+    /// Runs one batch of a purge on a connection of the pool, in a transaction of its own.
+    ///
+    /// # Errors
+    ///
+    /// What the database answers. The connection must be closed then, and when this future is dropped.
+    pub async fn purge(
+        &self,
+        conn: &mut Db::Connection,
+        batch: &PurgeBatch<'_>,
+    ) -> sqlx::Result<Purged> {
+        Db::purge(conn, &self.statements, batch).await
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Layout<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Layout").field(&self.statements).finish()
+    }
+}
+
+/// A prepared connection of a worker, from checkout to release: the runtime's side of [`Tx`].
+///
+/// Only the runtime holds one, a handler sees the [`Tx`] inside. Dropping a session at any point closes its
+/// connection, and the server rolls back; [`Session::release`] is the only way back to the pool.
+///
+/// # Errors
+///
+/// Every method fails with what the pool or the database answers. Drop the session then, or call
+/// [`roll_back`](Self::roll_back) and drop it if that fails too.
+pub struct Session<Db: InboxDatabase> {
+    tx: WorkerTx<Db>,
+    layout: Arc<Layout<Db>>,
+    state: Db::State,
+    /// Whether the open transaction has a savepoint for a message.
+    has_savepoint: bool,
+    is_interrupted: bool,
+}
+
+/// From the pool and back to it.
+impl<Db: InboxDatabase> Session<Db> {
+    /// Takes a connection from the pool and prepares it.
+    pub async fn open(pool: &Pool<Db>, layout: Arc<Layout<Db>>) -> sqlx::Result<Self> {
+        let conn = pool.acquire().await?;
+        let mut tx = WorkerTx::new(conn, Arc::clone(&layout.target), layout.fault.clone());
+        let state = Db::prepare(tx.conn(), &layout.statements, pool).await?;
+        Ok(Self {
+            tx,
+            layout,
+            state,
+            has_savepoint: false,
+            is_interrupted: false,
+        })
+    }
+
+    /// Removes what a handler left on the session, between two transactions, so that the next one begins sooner.
+    /// After an error the session must be dropped.
+    pub async fn clean_up(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::clean_up(conn, statements, state).await
+    }
+
+    /// Whether a handler changed what cannot be set back, so that the session must be dropped.
+    #[must_use]
+    pub fn is_spent(&self) -> bool {
+        Db::is_spent(&self.state)
+    }
+
+    /// Resets the connection and returns it to the pool; whatever goes wrong closes it.
+    pub async fn release(mut self) {
+        let (conn, statements, state) = self.parts();
+        if Db::reset(conn, statements, state).await.is_ok() {
+            self.tx.return_on_drop();
+        }
+    }
+
+    /// Ends a statement that still runs on the server, and closes the connection. Dropping does the same in the
+    /// background, for which a process that exits does not wait.
+    pub async fn close(mut self) {
+        if let Some(interruption) = Db::interrupt(&self.state) {
+            self.is_interrupted = true;
+            // First, because a pooler may have no room for another connection.
+            drop(self);
+            interruption.await;
+        }
+    }
+
+    fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements, &mut Db::State) {
+        if self.tx.take_dirty() {
+            Db::mark_dirty(&mut self.state);
+        }
+        (self.tx.conn(), &self.layout.statements, &mut self.state)
+    }
+}
+
+/// The transaction of handlers.
+impl<Db: InboxDatabase> Session<Db> {
+    /// Begins a transaction and makes its claims as the first thing in it. Answers in their order.
+    pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<Claimed>> {
+        self.forget_transaction();
+        let (conn, statements, state) = self.parts();
+        Db::claim(conn, statements, state, claims).await
+    }
+
+    /// What exists under keys that could not be claimed, in their order.
+    pub async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
+        let (conn, statements, state) = self.parts();
+        Db::existing(conn, statements, state, keys).await
+    }
+
+    /// The answer that is remembered with a claim; an error if there is no such claim.
+    pub async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
+        answer::recall::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.
+    pub async fn skip(
+        &mut self,
+        keys: &[ClaimKey<'_>],
+        next: Option<&Claims<'_>>,
+    ) -> sqlx::Result<(Vec<Existing>, NextClaimed)> {
+        let (conn, statements, state) = self.parts();
+        let (existing, claimed) = Db::skip(conn, statements, state, keys, next).await?;
+        Ok((existing, self.claim_next(next, claimed).await))
+    }
+
+    /// The transaction as the handler gets it.
+    pub const fn tx(&mut self) -> &mut Tx<Db> {
+        self.tx.for_handler()
+    }
+
+    /// Names the message in hand, whose ids go with what its handler publishes, and the headers with its trace.
+    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
+        self.tx.set_cause(message);
+    }
+
+    /// Whether the open transaction may have written to the outbox.
+    #[must_use]
+    pub const fn has_published(&self) -> bool {
+        self.tx.has_published()
+    }
+
+    /// Begins the work on the next message of several, so that it can be rolled back alone. Fails if the previous
+    /// message left the transaction unusable.
+    pub async fn savepoint(&mut self) -> sqlx::Result<()> {
+        self.tx.forget_error();
+        check_depth::<Db>(self.tx.conn())?;
+        let has_previous = std::mem::replace(&mut self.has_savepoint, true);
+        commit::savepoint::<Db>(self.tx.conn(), has_previous).await
+    }
+
+    /// Undoes the work since the last [`savepoint`](Self::savepoint), and withdraws the claim of its message.
+    pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        check_depth::<Db>(conn)?;
+        Db::roll_back_message(conn, statements, state, key).await
+    }
+
+    /// Proves that the transaction still holds its claims, commits it, and only then claims `next`: in one round trip
+    /// where the database allows. Dropping this future leaves the outcome unknown, like losing the connection.
+    ///
+    /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session must be dropped.
+    pub async fn fence_and_commit(
+        &mut self,
+        done: &Done<'_>,
+        next: Option<&Claims<'_>>,
+    ) -> (CommitOutcome, NextClaimed) {
+        let (conn, statements, state) = self.parts();
+        let (outcome, claimed) = Db::fence_and_commit(conn, statements, state, done, next).await;
+        let next = next.filter(|_| matches!(outcome, CommitOutcome::Committed));
+        (outcome, self.claim_next(next, claimed).await)
+    }
+
+    /// Like [`claim`](Self::claim), for a transaction that nobody can commit.
+    pub async fn begin_rehearsal(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
+        self.claim(claims).await?;
+        Db::forbid_commit(self.tx.conn()).await
+    }
+
+    /// Finds out whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
+    pub async fn fence_rehearsal(&mut self, done: &Done<'_>) -> Result<(), CommitOutcome> {
+        let (conn, statements, state) = self.parts();
+        Db::fence_rehearsal(conn, statements, state, done).await
+    }
+
+    /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
+    #[must_use]
+    pub fn may_have_committed(&self) -> bool {
+        Db::may_have_committed(&self.state)
+    }
+
+    /// Waits until all commits of this session are durable. After an error nobody knows which are, whatever another
+    /// session would say.
+    pub async fn flush(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::flush(conn, statements, state).await
+    }
+
+    /// Rolls back whatever is open.
+    pub async fn roll_back(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        Db::roll_back(conn, statements, state).await
+    }
+
+    /// Claims `next`, unless the database did so together with the end of the last transaction.
+    async fn claim_next(&mut self, next: Option<&Claims<'_>>, claimed: NextClaimed) -> NextClaimed {
+        self.forget_transaction();
+        match claimed {
+            None => Some(self.claim(next?).await),
+            claimed => claimed,
+        }
+    }
+
+    fn forget_transaction(&mut self) {
+        self.tx.forget_transaction();
+        self.has_savepoint = false;
+    }
+}
+
+/// Bookkeeping around a failure.
+impl<Db: InboxDatabase> Session<Db> {
+    /// What kind of database error made a handler fail, if one did: found in the source chain of what it returned,
+    /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
+    #[must_use]
+    pub fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
+        let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
+        if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
+            return Some(Db::classify(error));
+        }
+        let (class, text) = self.tx.last_error()?;
+        // Handlers expect a violated constraint and go on. It is the cause only if their error quotes it.
+        let is_quoted = || errors().any(|error| error.to_string().contains(text));
+        (*class != ErrorClass::Statement || is_quoted()).then_some(*class)
+    }
+
+    /// The text of the error that the last statement through [`Tx`] answered, if it failed.
+    #[must_use]
+    pub fn last_statement_error(&self) -> Option<&str> {
+        self.tx.last_error().map(|(_, text)| text.as_str())
+    }
+
+    /// Whether a claim is committed, and whether by the transaction with this `mark`. No transaction may be open.
+    pub async fn find_claim(
+        &mut self,
+        key: ClaimKey<'_>,
+        mark: Option<&str>,
+    ) -> sqlx::Result<FoundClaim> {
+        let (conn, statements, state) = self.parts();
+        let found = Db::committed_mark(conn, statements, state, key, mark).await?;
+        Ok(match found {
+            None => FoundClaim::Absent,
+            Some(found) if mark.is_none_or(|mark| mark == found) => FoundClaim::Ours,
+            Some(_) => FoundClaim::Foreign,
+        })
+    }
+
+    /// Begins a transaction without claims.
+    pub async fn begin(&mut self, begin: &Arc<str>) -> sqlx::Result<()> {
+        self.forget_transaction();
+        let (conn, statements, state) = self.parts();
+        Db::begin(conn, statements, state, begin).await
+    }
+
+    /// Commits a transaction in which no handler ran. Dropping this future leaves the outcome unknown; so does an
+    /// error, unless [`InboxDatabase::is_known_rollback`].
+    pub async fn commit(&mut self) -> sqlx::Result<()> {
+        let (conn, statements, state) = self.parts();
+        check_depth::<Db>(conn)?;
+        Db::commit(conn, statements, state).await
+    }
+
+    /// Deletes the claim that the open transaction made; fails if it stays.
+    pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        claim::withdraw::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Deletes the claim of an earlier transaction and returns whether there was one.
+    pub async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        claim::delete::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Counts a failure in the open transaction, and returns how many attempts are spent. With `ends_start` it
+    /// takes the place of a counted start.
+    pub async fn record_failure(
+        &mut self,
+        key: ClaimKey<'_>,
+        failure: &FailureText,
+        ends_start: bool,
+    ) -> sqlx::Result<u32> {
+        let (conn, statements, _) = self.parts();
+        let starts = -i8::from(ends_start);
+        let counted = attempts::record::<Db>(conn, statements, key, Some(failure), starts).await?;
+        Ok(counted.all())
+    }
+
+    /// The time since the first counted failure of a message, read in the open transaction.
+    pub async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
+        attempts::failing_for::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    }
+
+    /// Counts the start of an attempt in a transaction of its own, and returns the new counts.
+    ///
+    /// With `below`, counts nothing and returns `None` for a message that must run exclusively: one that has an
+    /// unfinished start already, or would reach that number.
+    pub async fn record_start(
+        &mut self,
+        begin: &Arc<str>,
+        key: ClaimKey<'_>,
+        below: Option<u32>,
+    ) -> sqlx::Result<Option<Counted>> {
+        self.begin(begin).await?;
+        let (conn, statements, _) = self.parts();
+        let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
+        if below.is_some_and(|below| counted.starts > 1 || counted.all() >= below) {
+            self.roll_back().await?;
+            return Ok(None);
+        }
+        self.commit().await?;
+        Ok(Some(counted))
+    }
+
+    /// Notes in a transaction of its own that a counted start has ended. Of a processed message all is forgotten.
+    pub async fn forget_start(
+        &mut self,
+        begin: &Arc<str>,
+        key: ClaimKey<'_>,
+        is_processed: bool,
+    ) -> sqlx::Result<()> {
+        self.begin(begin).await?;
+        let (conn, statements, _) = self.parts();
+        if is_processed {
+            attempts::forget::<Db>(conn, statements, key).await?;
+        } else {
+            attempts::forget_start::<Db>(conn, statements, key).await?;
+        }
+        self.commit().await
+    }
+
+    /// Stores a dead letter in the open transaction.
+    pub async fn store_dead_letter(
+        &mut self,
+        letter: &DeadLetter<'_>,
+        existing: ExistingEntry,
+    ) -> sqlx::Result<()> {
+        Db::store_dead_letter(self.tx.conn(), &self.layout.statements, letter, existing).await
+    }
+}
+
+/// Messages that wait in the database.
+impl<Db: InboxDatabase> Session<Db> {
+    /// Their table, in the open transaction.
+    pub fn messages(&mut self) -> StoredRows<'_, Db> {
+        StoredRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// The outbox, in the open transaction.
+    pub fn outbox(&mut self) -> OutboxRows<'_, Db> {
+        OutboxRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
+    pub async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
+        self.begin(&begin.text).await?;
+        if !begin.locks {
+            self.outbox().lock().await?;
+        }
+        Ok(())
+    }
+
+    /// The steps of a message, in the open transaction.
+    pub fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
+        StepRows::new(self.tx.conn(), &self.layout.statements, key)
+    }
+
+    /// Leases the messages that have been due longest, in a transaction of its own.
+    pub async fn lease(&mut self, terms: &LeaseTerms<'_>) -> sqlx::Result<Vec<LeasedMessage>> {
+        let (conn, statements, state) = self.parts();
+        Db::lease(conn, statements, state, terms).await
+    }
+}
+
+impl<Db: InboxDatabase> Drop for Session<Db> {
+    fn drop(&mut self) {
+        // After a reset there is nothing left that could be interrupted.
+        if !self.is_interrupted
+            && let Some(interruption) = Db::interrupt(&self.state)
+        {
+            sqlx_core::rt::spawn(interruption);
+        }
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Session<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session")
+            .field("state", &self.state)
+            .finish_non_exhaustive()
+    }
+}
