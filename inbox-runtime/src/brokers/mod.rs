@@ -28,11 +28,11 @@ mod cron;
 mod endpoint;
 #[cfg(feature = "kafka")]
 mod kafka;
-#[cfg(any(feature = "nats", feature = "redis", feature = "sqs"))]
-mod leases;
 mod memory;
 #[cfg(feature = "nats")]
 mod nats;
+#[cfg(any(feature = "nats", feature = "redis", feature = "sqs"))]
+mod pull;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 #[cfg(feature = "redis")]

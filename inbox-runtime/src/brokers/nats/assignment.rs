@@ -1,174 +1,335 @@
-//! An open subscription: pulling deliveries within the prefetch, and stopping without stranding any.
+//! Connects the pull loop to a JetStream consumer.
 
-use std::collections::VecDeque;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use async_nats::{Message, StatusCode, Subject, Subscriber};
+use async_nats::{Message, RequestErrorKind, StatusCode, Subject, Subscriber};
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
-use inbox_core::{Assignment, Deliveries, Delivery, Disposition, SourceError};
+use inbox_core::{Assignment, Delivery, SettleError, SourceError};
 use serde_json::json;
+use tokio::sync::{Mutex, RwLock};
+use tokio::time::{sleep, timeout};
 
+use super::connection::{Connection, ConsumerId};
+use super::consumer::ConsumerInfo;
 use super::declaration::nanoseconds;
 use super::message::{self, Delivered};
-use super::session::{Session, nak};
-use super::unreadable::Unreadable;
-use crate::brokers::common::{NACK, next_token};
+use super::unreadable::{self, Unreadable};
+use crate::brokers::common::next_token;
+use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 
-/// How long a pull request stays open at the server.
+/// How long a pull request stays open on the server.
 const REQUEST_EXPIRES: Duration = Duration::from_secs(30);
 
 /// How often the server confirms an open pull request.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// Three missed heartbeats: the server has lost the request.
+/// Three missed heartbeats mean that the server has lost the request.
 const SILENCE: Duration = Duration::from_secs(15);
+
+/// The shortest time between two checks of the consumer's settings.
+const MIN_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECTION_LOST: &str = "the connection was lost";
 
-/// Says how many of the messages asked for will not come.
-const STILL_PENDING: &str = "Nats-Pending-Messages";
+const ACK: &str = "+ACK";
 
-/// Subscribes. The `unreadable` messages are delivered first; `was_lost` is set if the assignment ends with an error.
-pub(super) async fn new(
-    session: Arc<Session>,
-    unreadable: Vec<Unreadable>,
+/// Starts consuming, and sets `was_lost` if the assignment ends with an error.
+///
+/// If `was_lost` is already set, a message that the client cannot read may be the cause. Such messages are delivered first.
+pub(super) async fn open(
+    connection: Connection,
+    id: ConsumerId,
+    info: ConsumerInfo,
+    prefetch: NonZeroUsize,
+    is_extended: bool,
     was_lost: Arc<AtomicBool>,
 ) -> Result<Assignment, SourceError> {
-    let client = &session.connection.client;
+    let mut recovered = Vec::new();
+    if was_lost.swap(false, Ordering::Relaxed) {
+        recovered = unreadable::find(&connection, &id, prefetch.get()).await;
+    }
+    let recovered_replies = recovered.iter().map(|one| one.reply.clone()).collect();
+    let client = &connection.client;
+    let failed = |error| SourceError::new(format!("nothing can be received from NATS ({error})"));
     let inbox = client.new_inbox();
-    let subscriber = client.subscribe(inbox.clone()).await.map_err(|error| {
-        SourceError::new(format!("nothing can be received from NATS ({error})"))
-    })?;
-    // Their `ack_wait` is running already, so the first extension is due at once.
-    let now = Instant::now();
-    let renewed = now.checked_sub(session.info.ack_wait()).unwrap_or(now);
-    let recover = |Unreadable { envelope, reply }| {
-        let token = next_token();
-        session.leases().take(token.number(), reply, renewed);
-        Delivery::new(envelope, token).redelivered(true)
+    let subscriber = client.subscribe(inbox.clone()).await.map_err(failed)?;
+    let sentinel = client.subscribe(client.new_inbox()).await.map_err(failed)?;
+    let options = PullOptions {
+        lease: is_extended.then(|| info.ack_wait()),
+        ..PullOptions::default()
     };
-    Ok(Assignment {
-        deliveries: Box::new(JetStreamDeliveries {
-            session: Arc::clone(&session),
-            recovered: unreadable.into_iter().map(recover).collect(),
-            was_lost,
-            subscriber: Some(subscriber),
-            inbox,
-            last_heard: now,
-            error: None,
+    let state = PullState::new(prefetch);
+    let consumer = Arc::new(Consumer {
+        state: Arc::clone(&state),
+        connection,
+        id,
+        info,
+        inbox,
+        min_request: prefetch.get().div_ceil(2),
+        subscription: Mutex::new(Subscription {
+            subscriber,
+            requested: 0,
+            recovered,
         }),
-        settle: session,
-    })
+        nacks: RwLock::new(()),
+        was_lost,
+    });
+    if is_extended {
+        // Their `ack_wait` is already running.
+        consumer.extend(recovered_replies).await;
+    }
+    let watch = Arc::clone(&consumer).watch(sentinel);
+    tokio::spawn(state.ended.clone().run_until_cancelled_owned(watch));
+    Ok(pull::open(consumer, state, options))
 }
 
-struct JetStreamDeliveries {
-    session: Arc<Session>,
-    recovered: VecDeque<Delivery>,
-    was_lost: Arc<AtomicBool>,
-    /// `None` once stopped or lost.
-    subscriber: Option<Subscriber>,
-    /// The subject on which pull requests are answered.
+struct Consumer {
+    state: Arc<PullState<Subject>>,
+    connection: Connection,
+    id: ConsumerId,
+    info: ConsumerInfo,
+    /// The reply subject of all pull requests. With one subject for each, concurrent requests would reorder messages.
     inbox: String,
-    last_heard: Instant,
-    error: Option<String>,
+    /// While a pull request is open, another is sent only for at least this many messages.
+    min_request: usize,
+    subscription: Mutex<Subscription>,
+    /// Nacks hold a read lock, so that a stop can block them.
+    nacks: RwLock<()>,
+    was_lost: Arc<AtomicBool>,
+}
+
+struct Subscription {
+    subscriber: Subscriber,
+    /// The number of messages that open pull requests can still deliver.
+    requested: usize,
+    recovered: Vec<Unreadable>,
 }
 
 #[async_trait]
-impl Deliveries for JetStreamDeliveries {
-    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
-        if let Some(error) = &self.error {
-            return Err(SourceError::new(error.as_str()));
-        }
-        self.receive().await.map_err(|why| {
-            let Session { id, connection, .. } = &*self.session;
-            let why = self.session.lose(why);
-            let error = format!("lost the {id}: {why}{}", connection.last_error);
-            self.was_lost.store(true, Ordering::Relaxed);
-            self.subscriber = None;
-            self.error = Some(error.clone());
-            SourceError::new(error)
-        })
-    }
+impl PullBroker for Consumer {
+    type Handle = Subject;
 
-    async fn stop(&mut self) {
-        let Some(subscriber) = self.subscriber.take() else {
-            return;
+    async fn fetch(&self, limit: usize) -> Result<Fetched<Subject>, String> {
+        let subscription = &mut *self.subscription.lock().await;
+        if subscription.recovered.is_empty() {
+            let received = self.receive(subscription, limit).await;
+            return received.map_err(|cause| self.lost(&cause));
+        }
+        let deliver = |Unreadable { envelope, reply }| {
+            let delivery = Delivery::new(envelope, next_token());
+            (reply, delivery.redelivered(true))
         };
-        for delivery in std::mem::take(&mut self.recovered) {
-            let _ = self.session.settle_one(&delivery.token, NACK).await;
+        Ok(subscription.recovered.drain(..).map(deliver).collect())
+    }
+
+    async fn ack(&self, replies: Vec<Subject>) -> SettleResults {
+        let ack = |reply| self.settle(reply, ACK.to_owned());
+        join_all(replies.into_iter().map(ack)).await
+    }
+
+    async fn nack(&self, replies: Vec<(Subject, Duration)>) -> SettleResults {
+        let _allowed = self.nacks.read().await;
+        let nack = |(reply, delay)| self.settle(reply, nak(delay));
+        join_all(replies.into_iter().map(nack)).await
+    }
+
+    async fn extend(&self, replies: Vec<Subject>) {
+        for reply in replies {
+            self.send(reply, "+WPI").await;
         }
-        // If this fails, the messages come again after `ack_wait`.
-        let _ = tokio::time::timeout(STOP_TIMEOUT, drain(&self.session, subscriber)).await;
+    }
+
+    async fn stop(&self) {
+        // If this fails, the server redelivers the messages after `ack_wait`.
+        let _ = timeout(STOP_TIMEOUT, self.drain()).await;
+    }
+
+    fn is_disconnected(&self) -> bool {
+        self.connection.is_lost()
     }
 }
 
-/// Unsubscribes, and hands back what still arrives.
+impl Consumer {
+    /// Records that the assignment is lost, and returns the error for the runtime.
+    fn lost(&self, cause: &str) -> String {
+        self.was_lost.store(true, Ordering::Relaxed);
+        let last_error = &self.connection.last_error;
+        format!("lost the {}: {cause}{last_error}", self.id)
+    }
+
+    /// Ends the assignment when the connection closes, which ends `sentinel`, or when the consumer changes.
+    ///
+    /// New settings may lose messages, and a recreated consumer would apply our acks to other messages.
+    async fn watch(self: Arc<Self>, sentinel: Subscriber) {
+        let changed = async {
+            loop {
+                sleep(self.info.ack_wait().max(MIN_WATCH_INTERVAL)).await;
+                match self.connection.consumer_info(&self.id).await {
+                    Ok(now) if !self.info.is_unchanged(&now) => {
+                        return "it was changed or made again";
+                    }
+                    Err(error) if error.is_no_consumer() => return "it was deleted",
+                    _ => {}
+                }
+            }
+        };
+        let cause = tokio::select! {
+            cause = changed => cause,
+            _ = sentinel.count() => CONNECTION_LOST,
+        };
+        self.state.fail(self.lost(cause));
+    }
+
+    /// Waits for one message or status, and also takes all that arrived with it.
+    async fn receive(
+        &self,
+        subscription: &mut Subscription,
+        limit: usize,
+    ) -> Result<Fetched<Subject>, String> {
+        let first = async {
+            let wanted = limit.saturating_sub(subscription.requested);
+            if subscription.requested == 0 || wanted >= self.min_request {
+                subscription.requested += self.pull(wanted).await?;
+            }
+            let first = timeout(SILENCE, subscription.subscriber.next()).await;
+            let first = first.map_err(|_| {
+                format!("the server was silent for {SILENCE:?}; is the consumer still there?")
+            })?;
+            first.ok_or_else(|| CONNECTION_LOST.to_owned())
+        };
+        let first = self.state.stopped.run_until_cancelled(first).await;
+        let mut next = first.transpose()?;
+        let mut fetched = Vec::new();
+        while let Some(message) = next {
+            // A producer can forge a status, so only the ack subject distinguishes a delivery from a control message.
+            let fulfilled = match (ack_subject(&message), message.status) {
+                (Some((reply, _)), _) if is_marker(&message) => {
+                    self.send(reply, ACK).await;
+                    1
+                }
+                (Some((reply, delivered)), _) => {
+                    fetched.push((reply, self.delivery(message, delivered)));
+                    1
+                }
+                (None, Some(status)) => expired(status, &message)?,
+                (None, None) => {
+                    tracing::warn!(subject = %message.subject, "ignoring a message that is not a JetStream delivery");
+                    0
+                }
+            };
+            subscription.requested = subscription.requested.saturating_sub(fulfilled);
+            next = subscription.subscriber.next().now_or_never().flatten();
+        }
+        Ok(fetched)
+    }
+
+    /// Sends a pull request, and returns the number of messages that it asks for.
+    async fn pull(&self, wanted: usize) -> Result<usize, &'static str> {
+        let batch = wanted.min(self.info.max_batch().unwrap_or(wanted));
+        let expires = REQUEST_EXPIRES.min(self.info.max_expires().unwrap_or(Duration::MAX));
+        let request = json!({
+            "batch": batch,
+            "expires": nanoseconds(expires),
+            // The server requires at least two heartbeats per request.
+            "idle_heartbeat": nanoseconds(HEARTBEAT.min(expires / 3)),
+        });
+        let verb = format!("CONSUMER.MSG.NEXT.{}", self.id.path());
+        let (subject, request) = (self.connection.subject(&verb), request.to_string());
+        let client = &self.connection.client;
+        let sent = client.publish_with_reply(subject, self.inbox.clone(), request.into());
+        sent.await.map(|()| batch).map_err(|_| CONNECTION_LOST)
+    }
+
+    fn delivery(&self, message: Message, delivered: Delivered) -> Delivery {
+        let max_deliver = self.info.max_deliver();
+        if max_deliver.is_some_and(|limit| delivered.times >= limit) {
+            tracing::error!(
+                stream = %self.id.stream,
+                consumer = %self.id.name,
+                sequence = delivered.sequence,
+                deliveries = delivered.times,
+                "this is the last delivery of a message: if it ends without an ack, the server never delivers it again; \
+                 raise `max_deliver` of the consumer, or make it unlimited"
+            );
+        }
+        let headers = message.headers.as_ref().map(message::read);
+        let headers = headers.unwrap_or_default();
+        let mut envelope = message::envelope(&message.subject, message.payload, headers);
+        envelope.published_at = delivered.stored_at;
+        Delivery::new(envelope, next_token())
+            .redelivered(delivered.times > 1)
+            .earlier_deliveries(Some(delivered.earlier()))
+    }
+
+    /// Sends `body` without waiting for a confirmation. If it is lost, the server redelivers the message.
+    async fn send(&self, reply: Subject, body: &'static str) {
+        let sent = self.connection.client.publish(reply, body.into());
+        self.state.ended.run_until_cancelled(sent).await;
+    }
+
+    /// Sends an ack or a nack and waits for the server's confirmation, because a plain one can be lost unnoticed.
+    async fn settle(&self, reply: Subject, body: String) -> Result<(), SettleError> {
+        let request = self.connection.client.request(reply, body.into());
+        match self.state.ended.run_until_cancelled(request).await {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(error)) if !self.is_disconnected() => {
+                Err(SettleError::Failed(match error.kind() {
+                    RequestErrorKind::NoResponders => format!("the {} is gone", self.id).into(),
+                    _ => error.into(),
+                }))
+            }
+            _ => Err(SettleError::Gone),
+        }
+    }
+
+    /// Unsubscribes, and nacks the messages that still arrive.
+    ///
+    /// The server serves open pull requests even if nobody listens, and those messages wait for their `ack_wait`. So all
+    /// nacks are blocked until the server has forgotten our requests.
+    async fn drain(&self) -> Option<()> {
+        let _blocked = self.nacks.write().await;
+        let subscriber = &mut self.subscription.lock().await.subscriber;
+        let mut arrived: Vec<Message> = Vec::new();
+        loop {
+            // After a round trip, everything that the server sent earlier has arrived.
+            let _ = self.connection.consumer_info(&self.id).await;
+            let before = arrived.len();
+            while let Some(Some(message)) = subscriber.next().now_or_never() {
+                arrived.push(message);
+            }
+            if arrived.len() == before {
+                break;
+            }
+        }
+        subscriber.drain().await.ok()?;
+        arrived.extend(subscriber.collect::<Vec<_>>().await);
+        // This request makes the server forget pull requests that have no listener.
+        let _ = self.connection.consumer_info(&self.id).await;
+        for message in arrived {
+            if let Some((reply, _)) = ack_subject(&message) {
+                self.send(reply, "-NAK").await;
+            }
+        }
+        self.connection.client.flush().await.ok()
+    }
+}
+
+/// Returns the subject that settles `message` and its metadata, or `None` if the message is not a delivery.
+fn ack_subject(message: &Message) -> Option<(Subject, Delivered)> {
+    let reply = message.reply.as_ref()?;
+    Some((reply.clone(), Delivered::read(reply)?))
+}
+
+/// Returns `true` if a record only says that others were removed, by the server (ADR-43) or from a key-value bucket (ADR-8).
 ///
-/// The server answers open pull requests even if nobody listens, and such a message waits out its `ack_wait`. So nothing is
-/// handed back until the server has forgotten ours.
-async fn drain(session: &Session, mut subscriber: Subscriber) -> Option<()> {
-    let Session { id, connection, .. } = session;
-    let _blocked = session.nacks.write().await;
-    let mut arrived: Vec<Message> = Vec::new();
-    loop {
-        // A round trip: whatever the server sent before has arrived after it.
-        let _ = connection.consumer_info(id).await;
-        let before = arrived.len();
-        while let Some(Some(message)) = subscriber.next().now_or_never() {
-            arrived.push(message);
-        }
-        if arrived.len() == before {
-            break;
-        }
-    }
-    subscriber.drain().await.ok()?;
-    arrived.extend(subscriber.collect::<Vec<_>>().await);
-    // This request makes the server forget pull requests without a listener.
-    let _ = connection.consumer_info(id).await;
-    let client = &connection.client;
-    for message in arrived {
-        if let Some(reply) = message.reply
-            && Delivered::read(&reply).is_some()
-        {
-            client.publish(reply, nak(None).into()).await.ok()?;
-        }
-    }
-    client.flush().await.ok()
-}
-
-/// Requests as many messages as there is room for. Returns whether a request was sent.
-async fn pull(session: &Session, inbox: &str) -> Result<bool, String> {
-    let Some(wanted) = session.leases().wanted() else {
-        return Ok(false);
-    };
-    let batch = wanted.min(session.info.max_batch().unwrap_or(wanted));
-    let expires = REQUEST_EXPIRES.min(session.info.max_expires().unwrap_or(Duration::MAX));
-    let request = json!({
-        "batch": batch,
-        "expires": nanoseconds(expires),
-        // The server requires at least two heartbeats per request.
-        "idle_heartbeat": nanoseconds(HEARTBEAT.min(expires / 3)),
-    });
-    let Session { id, connection, .. } = session;
-    let subject = connection.subject(&format!("CONSUMER.MSG.NEXT.{}", id.path()));
-    // Cancel-safe: if this is dropped, nothing was sent.
-    connection
-        .client
-        .publish_with_reply(subject, inbox.to_owned(), request.to_string().into())
-        .await
-        .map_err(|_| CONNECTION_LOST)?;
-    session.leases().on_requested(batch);
-    Ok(true)
-}
-
-/// Whether a record only says that others were removed: by the server (ADR-43), or from a key-value bucket (ADR-8).
-///
-/// With a payload or an id it is a producer's message, whatever headers were copied to it.
+/// A record with a payload or an id is a producer's message, whatever headers were copied to it.
 fn is_marker(record: &Message) -> bool {
     let header = |name: &str| Some(record.headers.as_ref()?.get(name)?.as_str());
     record.payload.is_empty()
@@ -177,111 +338,41 @@ fn is_marker(record: &Message) -> bool {
             || matches!(header("KV-Operation"), Some("DEL" | "PURGE")))
 }
 
-impl JetStreamDeliveries {
-    async fn receive(&mut self) -> Result<Option<Delivery>, String> {
-        let session = Arc::clone(&self.session);
-        loop {
-            let Some(subscriber) = &mut self.subscriber else {
-                return Ok(None);
-            };
-            if let Some(delivery) = self.recovered.pop_front() {
-                return Ok(Some(delivery));
-            }
-            if pull(&session, &self.inbox).await? {
-                self.last_heard = Instant::now();
-            }
-            let is_waiting = session.leases().is_waiting();
-            let silence = SILENCE.saturating_sub(self.last_heard.elapsed());
-            // Cancel-safe: nothing is awaited once a message is taken.
-            let message = tokio::select! {
-                biased;
-                message = subscriber.next() => message,
-                () = session.settled.notified() => continue,
-                () = session.lost.cancelled() => None,
-                () = tokio::time::sleep(silence), if is_waiting => {
-                    return Err(format!("the server was silent for {SILENCE:?}; is the consumer still there?"));
-                }
-            };
-            self.last_heard = Instant::now();
-            let message = message.ok_or(CONNECTION_LOST)?;
-            // A producer can forge a status, so only the ack subject distinguishes a delivery from a control message.
-            let reply = message.reply.clone();
-            let delivered = reply.and_then(|reply| Some((Delivered::read(&reply)?, reply)));
-            match (delivered, message.status) {
-                (Some((_, reply)), _) if is_marker(&message) => self.pass_over(reply),
-                (Some((delivered, reply)), _) => {
-                    return Ok(Some(self.take(message, delivered, reply)));
-                }
-                (None, Some(status)) => self.on_status(status, &message)?,
-                (None, None) => tracing::warn!(
-                    subject = %message.subject,
-                    "what came is no delivery of JetStream and is left alone"
-                ),
-            }
+/// Returns the number of requested messages that will not arrive, or an error if the status ends the assignment.
+fn expired(status: StatusCode, message: &Message) -> Result<usize, String> {
+    let description = message.description.as_deref();
+    let description = description.unwrap_or("no reason is given");
+    let headers = message.headers.as_ref();
+    let pending = headers.and_then(|headers| headers.get("Nats-Pending-Messages"));
+    let pending = pending.and_then(|pending| pending.as_str().parse().ok());
+    match (status.as_u16(), pending) {
+        // A heartbeat.
+        (100, _) => Ok(0),
+        (404 | 408, Some(pending)) => Ok(pending),
+        (409, Some(pending)) if description == "Batch Completed" => Ok(pending),
+        (503, _) => {
+            Err("nobody serves it any more; was it deleted, or is JetStream down?".to_owned())
         }
+        (status, _) => Err(format!("the server says {status} {description}")),
     }
+}
 
-    /// Acks in the background, within the prefetch. If that fails, it comes again.
-    fn pass_over(&self, reply: Subject) {
-        let (session, token) = (Arc::clone(&self.session), next_token());
-        session.leases().take(token.number(), reply, Instant::now());
-        tokio::spawn(async move { session.settle_one(&token, Disposition::Ack).await });
+/// Returns the body of a nack.
+fn nak(delay: Duration) -> String {
+    match delay.as_nanos() {
+        0 => "-NAK".to_owned(),
+        nanos => format!("-NAK {{\"delay\": {nanos}}}"),
     }
+}
 
-    fn take(&self, message: Message, delivered: Delivered, reply: Subject) -> Delivery {
-        let session = &self.session;
-        let token = next_token();
-        session.leases().take(token.number(), reply, Instant::now());
-        if session
-            .info
-            .max_deliver()
-            .is_some_and(|most| delivered.times >= most)
-        {
-            tracing::error!(
-                stream = %session.id.stream,
-                consumer = %session.id.name,
-                sequence = delivered.sequence,
-                deliveries = delivered.times,
-                "this is the last delivery of a message: if it ends without an ack, the server never delivers it again; \
-                 raise `max_deliver` of the consumer, or make it unlimited"
-            );
-        }
-        let headers = message.headers.as_ref().map(message::read);
-        let mut envelope = message::envelope(
-            &message.subject,
-            message.payload,
-            headers.unwrap_or_default(),
-        );
-        envelope.published_at = delivered.stored_at;
-        Delivery::new(envelope, token)
-            .redelivered(delivered.times > 1)
-            .earlier_deliveries(Some(delivered.earlier()))
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    fn on_status(&self, status: StatusCode, message: &Message) -> Result<(), String> {
-        let description = message
-            .description
-            .as_deref()
-            .unwrap_or("no reason is given");
-        let headers = message.headers.as_ref();
-        let pending = headers.and_then(|headers| headers.get(STILL_PENDING));
-        let pending = pending.and_then(|pending| pending.as_str().parse().ok());
-        match (status.as_u16(), pending) {
-            // A heartbeat: the request is alive.
-            (100, _) => Ok(()),
-            // The request has expired; the next one asks for the rest.
-            (404 | 408, Some(pending)) => {
-                self.session.leases().on_expired(pending);
-                Ok(())
-            }
-            (409, Some(pending)) if description == "Batch Completed" => {
-                self.session.leases().on_expired(pending);
-                Ok(())
-            }
-            (503, _) => {
-                Err("nobody serves it any more; was it deleted, or is JetStream down?".to_owned())
-            }
-            (status, _) => Err(format!("the server says {status} {description}")),
-        }
+    #[test]
+    fn delays_are_sent_in_nanoseconds() {
+        assert_eq!(nak(Duration::ZERO), "-NAK");
+        let delay = Duration::from_secs(20);
+        assert_eq!(nak(delay), "-NAK {\"delay\": 20000000000}");
     }
 }

@@ -7,7 +7,6 @@ mod consumer;
 mod declaration;
 mod message;
 mod publisher;
-mod session;
 mod source;
 mod unreadable;
 

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,8 +16,7 @@ use super::broker::{Nats, is_name};
 use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
-use super::session::Session;
-use super::{assignment, message, unreadable};
+use super::{assignment, message};
 use crate::brokers::common::{id_options, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
@@ -305,14 +304,8 @@ impl Source for JetStreamSource {
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
         }
-        let unreadable = if self.was_lost.swap(false, Ordering::Relaxed) {
-            unreadable::find(&connection, &self.consumer, prefetch.get()).await
-        } else {
-            Vec::new()
-        };
-        let id = self.consumer.clone();
-        let session = Session::start(connection, id, info, prefetch, self.is_extended);
-        assignment::new(session, unreadable, Arc::clone(&self.was_lost)).await
+        let (id, was_lost) = (self.consumer.clone(), Arc::clone(&self.was_lost));
+        assignment::open(connection, id, info, prefetch, self.is_extended, was_lost).await
     }
 }
 

@@ -1,183 +1,166 @@
-//! Reading within the prefetch: the consumer's own pending entries, then those whose lease is over, then new ones.
+//! Connects the pull loop to a consumer group. Any command that fails ends the assignment.
 
-use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use futures_util::future::{BoxFuture, FutureExt as _};
-use inbox_core::{Assignment, Deliveries, Delivery, Settle as _, SourceError};
-use redis::RedisResult;
+use inbox_core::{Assignment, Delivery, SettleError};
 use redis::aio::MultiplexedConnection;
+use redis::{RedisError, RedisResult};
 use tokio::time::timeout;
 
-use super::group::START;
+use super::group::{Group, START};
 use super::message::Entry;
-use super::session::Session;
-use crate::brokers::common::{NACK, next_token};
+use crate::brokers::common::{lock, next_token};
+use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 
-/// The longest that a read blocks, and so the longest between two looks for leases that are over.
-const LONGEST_BLOCK: Duration = Duration::from_secs(5);
+/// The longest that a read blocks, and so the longest time between two scans for expired leases.
+const MAX_BLOCK: Duration = Duration::from_secs(5);
 
-/// For so long after a read, the next waits until a quarter of the prefetch is free. Otherwise each ack would cost a read.
-const LINGER: Duration = Duration::from_millis(10);
-
-/// How long a stop waits for the answer to the last read. What comes later waits out its lease.
+/// How long a stop waits for the last read. Entries that arrive later wait until their leases expire.
 const LAST_READ: Duration = Duration::from_millis(100);
 
-pub(super) fn new(
-    session: Arc<Session>,
+/// Starts consuming. `reads` is a separate connection, so that no ack waits behind a blocking read.
+pub(super) fn open(
+    group: Group,
     conn: MultiplexedConnection,
-    prefetch: usize,
+    reads: MultiplexedConnection,
+    prefetch: NonZeroUsize,
     payload_field: String,
 ) -> Assignment {
-    let deliveries = Box::new(StreamDeliveries {
-        session: Arc::clone(&session),
-        conn: Some(conn),
+    let options = PullOptions {
+        // Extend at least every ten seconds, because servers and proxies close idle connections.
+        lease: Some(group.lease.min(Duration::from_mins(1))),
+        // Otherwise each ack would cost a read.
+        min_batch: prefetch.get().div_ceil(4),
+        linger: Duration::from_millis(10),
+        ..PullOptions::default()
+    };
+    let state = PullState::new(prefetch);
+    let consumer = Consumer {
+        state: Arc::clone(&state),
+        group,
+        conn,
+        reader: Mutex::new(Some((reads, Phase::History(START.to_owned())))),
         payload_field,
-        worth_a_read: prefetch.div_ceil(4),
-        phase: Phase::History(START.to_owned()),
-        reading: None,
-        last_read: Instant::now(),
-        ready: VecDeque::new(),
-    });
-    Assignment {
-        deliveries,
-        settle: session,
-    }
+    };
+    pull::open(Arc::new(consumer), state, options)
+}
+
+struct Consumer {
+    state: Arc<PullState<String>>,
+    group: Group,
+    conn: MultiplexedConnection,
+    /// A read takes this out and puts it back. A cancelled read closes the connection, which ends it on the server.
+    reader: Mutex<Option<(MultiplexedConnection, Phase)>>,
+    payload_field: String,
 }
 
 /// What the next read asks for.
-#[derive(Clone)]
 enum Phase {
-    /// What is pending under this consumer's name, after this id.
+    /// Entries that are pending under this consumer's name, after this id.
     History(String),
-    /// Entries whose lease is over, from this id on.
+    /// Entries with expired leases, from this id on.
     Expired(String),
     /// New entries, until this time.
     New(Instant),
 }
 
-/// What a read brought, and how to go on.
-type Read = (Vec<Entry>, Phase);
-
-async fn read(
-    session: Arc<Session>,
-    mut conn: MultiplexedConnection,
-    phase: Phase,
-    room: usize,
-) -> RedisResult<Read> {
-    let (group, conn) = (&session.group, &mut conn);
-    let expired = || Phase::Expired(START.to_owned());
-    match phase {
-        Phase::History(after) => {
-            let entries = group.read(conn, &after, room, LONGEST_BLOCK).await?;
-            let next = entries.last().map(|last| Phase::History(last.id.clone()));
-            let next = next.unwrap_or_else(expired);
-            Ok((group.recover(conn, entries).await?, next))
-        }
-        Phase::Expired(from) => {
-            // Their leases are over too if this process stood still.
-            let in_flight: HashSet<_> = session.leases().handles().cloned().collect();
-            let (next, mut entries) = group.claim(conn, &from, room).await?;
-            entries.retain(|entry| !in_flight.contains(&entry.id));
-            let next = match next.as_str() {
-                START => Phase::New(Instant::now() + LONGEST_BLOCK.min(group.lease / 6)),
-                _ => Phase::Expired(next),
-            };
-            Ok((group.recover(conn, entries).await?, next))
-        }
-        Phase::New(until) => {
-            let left = until.saturating_duration_since(Instant::now());
-            // `BLOCK 0` would wait for ever.
-            let block = left + Duration::from_millis(1);
-            let entries = group.read(conn, ">", room, block).await?;
-            let is_over = Instant::now() >= until;
-            Ok((entries, if is_over { expired() } else { phase }))
-        }
+impl Consumer {
+    async fn read(&self, limit: usize) -> RedisResult<Vec<Entry>> {
+        let Some((mut conn, phase)) = lock(&self.reader).take() else {
+            return Ok(Vec::new());
+        };
+        let group = &self.group;
+        let expired = || Phase::Expired(START.to_owned());
+        let (entries, next) = match phase {
+            Phase::History(after) => {
+                let entries = group.read(&mut conn, &after, limit, MAX_BLOCK).await?;
+                let next = entries.last().map(|last| Phase::History(last.id.clone()));
+                let next = next.unwrap_or_else(expired);
+                (group.recover(&mut conn, entries).await?, next)
+            }
+            Phase::Expired(from) => {
+                // Our own leases have expired too if this process was suspended.
+                let in_flight: HashSet<_> = self.state.unsettled(|_| true).into_iter().collect();
+                let (next, mut entries) = group.claim(&mut conn, &from, limit).await?;
+                entries.retain(|entry| !in_flight.contains(&entry.id));
+                let next = match next.as_str() {
+                    START => Phase::New(Instant::now() + MAX_BLOCK.min(group.lease / 6)),
+                    _ => Phase::Expired(next),
+                };
+                (group.recover(&mut conn, entries).await?, next)
+            }
+            Phase::New(until) => {
+                let left = until.saturating_duration_since(Instant::now());
+                // `BLOCK 0` would wait forever.
+                let block = left + Duration::from_millis(1);
+                let entries = group.read(&mut conn, ">", limit, block).await?;
+                let is_over = Instant::now() >= until;
+                (entries, if is_over { expired() } else { phase })
+            }
+        };
+        *lock(&self.reader) = Some((conn, next));
+        Ok(entries)
     }
-}
 
-struct StreamDeliveries {
-    session: Arc<Session>,
-    /// For reads alone; `None` once stopped.
-    conn: Option<MultiplexedConnection>,
-    payload_field: String,
-    worth_a_read: usize,
-    phase: Phase,
-    /// Kept here, so that its entries are not dropped with a call of `next`.
-    reading: Option<BoxFuture<'static, RedisResult<Read>>>,
-    last_read: Instant,
-    ready: VecDeque<Delivery>,
+    fn describe(&self, error: &RedisError) -> String {
+        format!("lost {}: {error}", self.group)
+    }
+
+    /// Ends the assignment if a command for `count` entries failed.
+    fn check(&self, count: usize, result: &RedisResult<()>) -> SettleResults {
+        if let Err(error) = result {
+            self.state.fail(self.describe(error));
+        }
+        let each = |_| result.as_ref().copied().map_err(|_| SettleError::Gone);
+        (0..count).map(each).collect()
+    }
+
+    async fn set_idle(&self, ids: &[String], idle: Duration) -> SettleResults {
+        let result = self.group.set_idle(&mut self.conn.clone(), ids, idle).await;
+        self.check(ids.len(), &result)
+    }
 }
 
 #[async_trait]
-impl Deliveries for StreamDeliveries {
-    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
-        let session = Arc::clone(&self.session);
-        let received = tokio::select! {
-            biased;
-            error = session.lost.wait() => Err(error.clone()),
-            received = self.receive() => received,
+impl PullBroker for Consumer {
+    type Handle = String;
+
+    async fn fetch(&self, limit: usize) -> Result<Fetched<String>, String> {
+        let cancelled = async {
+            self.state.stopped.cancelled().await;
+            let _ = timeout(LAST_READ, self.state.ended.cancelled()).await;
         };
-        received.map_err(|error| {
-            session.lose(error.clone());
-            SourceError::new(format!("lost {}: {error}", session.group))
-        })
-    }
-
-    async fn stop(&mut self) {
-        self.conn = None;
-        if let Some(reading) = self.reading.take()
-            && let Ok(Ok(read)) = timeout(LAST_READ, reading).await
-        {
-            self.take(read);
-        }
-        let untaken = self.ready.drain(..).map(|one| (one.token, NACK));
-        self.session.settle(untaken.collect()).await;
-    }
-}
-
-impl StreamDeliveries {
-    async fn receive(&mut self) -> RedisResult<Option<Delivery>> {
-        while let Some(conn) = &self.conn {
-            if let Some(delivery) = self.ready.pop_front() {
-                return Ok(Some(delivery));
-            }
-            if let Some(reading) = &mut self.reading {
-                let read = reading.await;
-                self.reading = None;
-                self.take(read?);
-                continue;
-            }
-            let room = self.session.leases().wanted();
-            let linger = LINGER.saturating_sub(self.last_read.elapsed());
-            match room {
-                None => self.session.settled.notified().await,
-                Some(room) if room < self.worth_a_read && !linger.is_zero() => {
-                    let _ = timeout(linger, self.session.settled.notified()).await;
-                }
-                Some(room) => {
-                    let (session, phase) = (Arc::clone(&self.session), self.phase.clone());
-                    self.reading = Some(read(session, conn.clone(), phase, room).boxed());
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    fn take(&mut self, (entries, next): Read) {
-        self.phase = next;
-        if !entries.is_empty() {
-            self.last_read = Instant::now();
-        }
-        for entry in entries {
+        let entries = tokio::select! {
+            biased;
+            () = cancelled => Vec::new(),
+            read = self.read(limit) => read.map_err(|error| self.describe(&error))?,
+        };
+        let deliver = |entry: Entry| {
             let delivery = Delivery::new(entry.envelope(&self.payload_field), next_token())
                 .redelivered(entry.earlier_deliveries > 0)
                 .earlier_deliveries(Some(entry.earlier_deliveries));
-            let number = delivery.token.number();
-            self.session.leases().take(number, entry.id, self.last_read);
-            self.ready.push_back(delivery);
-        }
+            (entry.id, delivery)
+        };
+        Ok(entries.into_iter().map(deliver).collect())
+    }
+
+    async fn ack(&self, ids: Vec<String>) -> SettleResults {
+        let result = self.group.ack(&mut self.conn.clone(), &ids).await;
+        self.check(ids.len(), &result)
+    }
+
+    /// Expires the leases. Redis cannot delay an entry.
+    async fn nack(&self, entries: Vec<(String, Duration)>) -> SettleResults {
+        let ids: Vec<_> = entries.into_iter().map(|(id, _)| id).collect();
+        self.set_idle(&ids, self.group.lease).await
+    }
+
+    /// Sends the command even for no entries, which keeps the connection open and detects its loss.
+    async fn extend(&self, ids: Vec<String>) {
+        self.set_idle(&ids, Duration::ZERO).await;
     }
 }

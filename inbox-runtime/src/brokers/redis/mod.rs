@@ -6,7 +6,6 @@ mod group;
 mod message;
 mod publisher;
 mod server;
-mod session;
 mod source;
 
 pub use broker::Redis;

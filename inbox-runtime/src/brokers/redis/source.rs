@@ -15,7 +15,6 @@ use redis::{RedisError, RedisResult};
 use super::broker::Redis;
 use super::group::Group;
 use super::server::ServerInfo;
-use super::session::Session;
 use super::{assignment, message};
 use crate::brokers::common::{id_options, sole_reader};
 
@@ -194,9 +193,10 @@ impl Source for RedisSource {
         let joined = self.group.join(&mut for_acks).await;
         joined.map_err(|error| self.failed(&error))?;
         let for_reads = self.broker.connect(ANSWER_TIMEOUT).await?;
-        let session = Session::start(self.group.clone(), for_acks, prefetch.get());
-        let field = self.payload_field.clone();
-        Ok(assignment::new(session, for_reads, prefetch.get(), field))
+        let (group, field) = (self.group.clone(), self.payload_field.clone());
+        Ok(assignment::open(
+            group, for_acks, for_reads, prefetch, field,
+        ))
     }
 }
 

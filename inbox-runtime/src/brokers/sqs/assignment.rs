@@ -1,189 +1,222 @@
-//! An open queue: the task that polls it, and the two halves that the runtime holds.
+//! Connects the pull loop to a queue, and batches the deletes of all workers.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use aws_sdk_sqs::types::Message;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use inbox_core::{
-    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
-};
-use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::{sleep_until, timeout};
+use futures_util::future::join_all;
+use inbox_core::{Assignment, SettleError};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
 
-use super::broker::BATCH;
+use super::broker::{BATCH, Failure, is_fifo};
 use super::message::Reading;
-use super::receipts::Receipt;
-use super::session::Session;
-use crate::brokers::common::{NACK, lock, next_token};
+use super::queue::{ANSWER_LIMIT, Queue};
+use super::receipts::{Answers, Receipt, with_retries};
+use crate::brokers::common::next_token;
+use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 
-/// Polls at a time, under a backlog. An idle queue has one.
-const MOST_POLLS: usize = 16;
+/// Acks wait while this many deletes are unconfirmed.
+const MAX_DELETES: u32 = 200;
 
-/// How long a stop waits for open polls. Those that have messages answer sooner.
-const LAST_POLLS: Duration = Duration::from_secs(1);
+/// How long a stop waits for the deletes of earlier acks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
-type Received = Result<Delivery, SourceError>;
-
-pub(super) fn new(session: Arc<Session>, wait: Duration, reading: Reading) -> Assignment {
-    let (sender, received) = mpsc::unbounded_channel();
-    let poller = Poller {
-        session: Arc::clone(&session),
-        wait,
-        reading,
-        sender,
-    };
-    let open = Arc::new(Open(session));
-    Assignment {
-        deliveries: Box::new(Receiver {
-            open: Arc::clone(&open),
-            received,
-            poller: Some(tokio::spawn(poller.run())),
-        }),
-        settle: open,
-    }
-}
-
-/// Ends the session when both halves are dropped.
-struct Open(Arc<Session>);
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.0.ended.cancel();
-    }
-}
-
-#[async_trait]
-impl Settle for Open {
-    async fn settle(
-        &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
-    ) -> Vec<Result<(), SettleError>> {
-        self.0.settle(verdicts).await
-    }
-
-    fn is_gone(&self) -> bool {
-        self.0.ended.is_cancelled()
-    }
-}
-
-struct Receiver {
-    open: Arc<Open>,
-    received: mpsc::UnboundedReceiver<Received>,
-    poller: Option<JoinHandle<()>>,
-}
-
-#[async_trait]
-impl Deliveries for Receiver {
-    async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
-        self.received.recv().await.transpose()
-    }
-
-    async fn stop(&mut self) {
-        let Some(poller) = self.poller.take() else {
-            return;
-        };
-        self.open.0.stopped.cancel();
-        // First, because an open poll would receive what is handed back.
-        let _ = timeout(LAST_POLLS, poller).await;
-        self.received.close();
-        let mut untaken = Vec::new();
-        while let Ok(Ok(delivery)) = self.received.try_recv() {
-            untaken.push((delivery.token, NACK));
-        }
-        self.open.settle(untaken).await;
-    }
-}
-
-struct Poller {
-    session: Arc<Session>,
-    wait: Duration,
+/// Starts consuming with long polls of `wait`.
+pub(super) fn open(
+    queue: Queue,
     reading: Reading,
-    sender: mpsc::UnboundedSender<Received>,
+    wait: Duration,
+    visibility: Duration,
+    is_extended: bool,
+    prefetch: NonZeroUsize,
+) -> Assignment {
+    // Each request is billed, so it waits to fill up. That blocks a FIFO group.
+    let linger = Duration::from_millis(if is_fifo(&queue.url) { 5 } else { 50 });
+    let options = PullOptions {
+        lease: is_extended.then_some(visibility),
+        max_batch: BATCH,
+        min_batch: prefetch.get().div_ceil(2).min(BATCH),
+        linger,
+        max_fetches: 16,
+        long_poll: wait,
+    };
+    let state = PullState::new(prefetch);
+    let (deletes, acked) = mpsc::unbounded_channel();
+    let consumer = Arc::new(Consumer {
+        state: Arc::clone(&state),
+        queue,
+        reading,
+        wait,
+        visibility,
+        deleting: Semaphore::new(MAX_DELETES as usize),
+        deletes,
+    });
+    tokio::spawn(Arc::clone(&consumer).batch_deletes(acked, linger));
+    pull::open(consumer, state, options)
 }
 
-impl Poller {
-    async fn run(self) {
-        let session = &*self.session;
-        let worthwhile = lock(&session.leases).room().div_ceil(2).min(BATCH);
-        let mut polls = FuturesUnordered::new();
-        let mut most_polls = 1;
-        let mut lingers_until = None;
-        while !session.stopped.is_cancelled() {
-            let room = lock(&session.leases).room().min(BATCH);
-            if room > 0 && polls.is_empty() {
-                lingers_until.get_or_insert_with(|| Instant::now() + session.linger());
-            }
-            let is_overdue = lingers_until.is_some_and(|end| end <= Instant::now());
-            if is_overdue || (room >= worthwhile && polls.len() < most_polls) {
-                lock(&session.leases).on_requested(room);
-                polls.push(self.poll(room));
-                lingers_until = None;
-                continue;
-            }
-            let lingering = sleep_until(lingers_until.unwrap_or_else(Instant::now).into());
-            tokio::select! {
-                Some(was_full) = polls.next() => most_polls = if was_full { MOST_POLLS } else { 1 },
-                () = lingering, if lingers_until.is_some() => {}
-                () = session.room_made.notified() => {}
-                () = session.stopped.cancelled() => {}
-            }
+struct Consumer {
+    state: Arc<PullState<Receipt>>,
+    queue: Queue,
+    reading: Reading,
+    wait: Duration,
+    visibility: Duration,
+    /// A delete holds a permit from its ack until SQS responds.
+    deleting: Semaphore,
+    deletes: mpsc::UnboundedSender<Receipt>,
+}
+
+#[async_trait]
+impl PullBroker for Consumer {
+    type Handle = Receipt;
+
+    async fn fetch(&self, limit: usize) -> Result<Fetched<Receipt>, String> {
+        let received = self.queue.receive(limit, self.wait, self.visibility).await;
+        if let Err(error) = &received
+            && self.fail(error.clone())
+        {
+            // Release the unsettled messages early, but not before the other polls have ended.
+            self.state.wait_for_extension().await;
+            let delay = self.wait.min(self.visibility);
+            self.hide_all(self.state.unsettled(|_| true), delay).await;
         }
-        if let Some(error) = lock(&session.loss).take() {
-            let _ = self.sender.send(Err(error));
-        }
-        // SQS serves a poll even after its client has hung up, and would hide those messages from everybody.
-        while polls.next().await.is_some() {}
+        let deliver = |mut message: Message| {
+            let receipt = Receipt {
+                message: message.message_id.clone().unwrap_or_default(),
+                handle: message.receipt_handle.take().unwrap_or_default(),
+                at: Instant::now(),
+            };
+            (receipt, self.reading.delivery(message, next_token()))
+        };
+        Ok(received?.into_iter().map(deliver).collect())
     }
 
-    /// Returns whether as many came as were asked for.
-    async fn poll(&self, asked: usize) -> bool {
-        let session = &*self.session;
-        let received = session
-            .queue
-            .receive(asked, self.wait, session.visibility)
-            .await;
-        match received {
-            Ok(messages) if session.stopped.is_cancelled() => {
-                lock(&session.leases).on_expired(asked);
-                // Open polls would pass them on to each other, and each receive counts towards `maxReceiveCount`.
-                let is_last = !lock(&session.leases).is_waiting();
-                let delay = if is_last { Duration::ZERO } else { self.wait };
-                let back = |mut message| (receipt(&mut message), delay);
-                let unwanted: Vec<_> = messages.into_iter().map(back).collect();
-                session.hide(&unwanted).await;
+    /// Does not wait for the deletes: they take longer than most transactions, and their success proves nothing.
+    async fn ack(&self, receipts: Vec<Receipt>) -> SettleResults {
+        let results = receipts.iter().map(|_| Ok(())).collect();
+        for receipt in receipts {
+            if let Ok(permit) = self.deleting.acquire().await
+                && self.deletes.send(self.latest(receipt)).is_ok()
+            {
+                permit.forget();
             }
-            Ok(messages) => {
-                let missing = asked.saturating_sub(messages.len());
-                lock(&session.leases).on_expired(missing);
-                messages
-                    .into_iter()
-                    .for_each(|message| self.deliver(message));
-                return missing == 0;
+        }
+        if self.state.stopped.is_cancelled() {
+            // The process may exit right after this.
+            self.wait_for_deletes().await;
+        }
+        results
+    }
+
+    async fn nack(&self, changes: Vec<(Receipt, Duration)>) -> SettleResults {
+        let failed = |failure: Failure| SettleError::Failed(failure.into());
+        let results = self.hide(&changes).await.into_iter();
+        results.map(|result| result.map_err(failed)).collect()
+    }
+
+    async fn extend(&self, receipts: Vec<Receipt>) {
+        // A request that hangs must leave time for the next extension.
+        let limit = ANSWER_LIMIT.min(self.visibility / 3);
+        let timed_out = vec![Err(Failure::unanswered(limit)); receipts.len()];
+        let results = timeout(limit, self.hide_all(receipts, self.visibility)).await;
+        self.report("kept invisible", results.unwrap_or(timed_out));
+    }
+
+    async fn stop(&self) {
+        let _ = timeout(STOP_TIMEOUT, self.wait_for_deletes()).await;
+    }
+}
+
+impl Consumer {
+    /// Ends the assignment and returns `true`, unless it has stopped: messages in flight must then remain settleable.
+    fn fail(&self, error: String) -> bool {
+        let is_running = !self.state.stopped.is_cancelled();
+        if is_running {
+            self.state.fail(error);
+        }
+        is_running
+    }
+
+    /// Returns the latest receipt of the same message. If it was received again, only that one is sure to delete it.
+    fn latest(&self, receipt: Receipt) -> Receipt {
+        let is_later = |other: &Receipt| other.at > receipt.at && other.message == receipt.message;
+        self.state.unsettled(is_later).pop().unwrap_or(receipt)
+    }
+
+    async fn wait_for_deletes(&self) {
+        drop(self.deleting.acquire_many(MAX_DELETES).await);
+    }
+
+    /// Sends deletes in batches. Messages that were acked before the assignment ended are still deleted.
+    async fn batch_deletes(
+        self: Arc<Self>,
+        mut acked: mpsc::UnboundedReceiver<Receipt>,
+        linger: Duration,
+    ) {
+        loop {
+            let first = self.state.ended.run_until_cancelled(acked.recv()).await;
+            if first.is_none() {
+                acked.close();
             }
-            Err(error) => {
-                if session.lose(error) {
-                    // By then the other polls are over.
-                    session.abandon(self.wait).await;
+            let Some(first) = first.flatten().or_else(|| acked.try_recv().ok()) else {
+                return;
+            };
+            let mut batch = vec![first];
+            let filling = async {
+                while batch.len() < BATCH
+                    && let Some(receipt) = acked.recv().await
+                {
+                    batch.push(receipt);
                 }
-            }
+            };
+            let _ = timeout(linger, filling).await;
+            tokio::spawn(Arc::clone(&self).delete(batch));
         }
-        false
     }
 
-    fn deliver(&self, mut message: Message) {
-        let (token, receipt) = (next_token(), receipt(&mut message));
-        lock(&self.session.leases).take(token.number(), receipt, Instant::now());
-        let _ = self.sender.send(Ok(self.reading.delivery(message, token)));
+    async fn delete(self: Arc<Self>, batch: Vec<Receipt>) {
+        let send = |receipts: Vec<Receipt>| {
+            let latest = receipts.into_iter().map(|receipt| self.latest(receipt));
+            self.queue.delete(latest.collect())
+        };
+        let results = with_retries(&batch, send).await;
+        let mut failures = results.iter().filter_map(|result| result.as_ref().err());
+        if let Some(denial) = failures.find(|failure| failure.is_denial()) {
+            self.fail(format!(
+                "deleting from `{}` is refused ({denial}): allow `sqs:DeleteMessage`",
+                self.queue.url
+            ));
+        }
+        self.report("deleted", results);
+        self.deleting.add_permits(batch.len());
     }
-}
 
-fn receipt(message: &mut Message) -> Receipt {
-    Receipt {
-        message: message.message_id.clone().unwrap_or_default(),
-        handle: message.receipt_handle.take().unwrap_or_default(),
-        at: Instant::now(),
+    async fn hide(&self, changes: &[(Receipt, Duration)]) -> Answers {
+        let mut requests = Vec::new();
+        for batch in changes.chunks(BATCH) {
+            requests.push(with_retries(batch, |batch| self.queue.hide(batch)));
+        }
+        join_all(requests).await.concat()
+    }
+
+    async fn hide_all(&self, receipts: Vec<Receipt>, time: Duration) -> Answers {
+        let changes: Vec<_> = receipts.into_iter().map(|one| (one, time)).collect();
+        self.hide(&changes).await
+    }
+
+    /// Logs failures. Stale receipts are expected, so they are logged at the debug level.
+    fn report(&self, action: &str, results: Answers) {
+        let queue = &self.queue.url;
+        let failures = results.into_iter().filter_map(Result::err);
+        let (stale, failed): (Vec<_>, Vec<_>) = failures.partition(Failure::is_stale);
+        if let Some(error) = stale.first() {
+            tracing::debug!(queue, messages = stale.len(), %error, "receipts have expired");
+        }
+        if let Some(error) = failed.first() {
+            tracing::warn!(queue, messages = failed.len(), %error, "messages were not {action}; they may come again");
+        }
     }
 }

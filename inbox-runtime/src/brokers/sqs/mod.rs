@@ -6,7 +6,6 @@ mod message;
 mod publisher;
 mod queue;
 mod receipts;
-mod session;
 mod sns;
 mod source;
 

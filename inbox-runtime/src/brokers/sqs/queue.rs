@@ -81,7 +81,7 @@ impl Queue {
         most: usize,
         wait: Duration,
         visibility: Duration,
-    ) -> Result<Vec<Message>, SourceError> {
+    ) -> Result<Vec<Message>, String> {
         // The client has no limit by default, and one that suits other requests would cut every long poll short.
         let limits = TimeoutConfig::builder()
             .operation_attempt_timeout(wait.saturating_add(ANSWER_LIMIT))
@@ -105,11 +105,11 @@ impl Queue {
             .config_override(Config::builder().timeout_config(limits.build()));
         match request.send().await {
             Ok(answer) => Ok(answer.messages.unwrap_or_default()),
-            Err(error) => Err(SourceError::new(format!(
+            Err(error) => Err(format!(
                 "receiving from `{}` failed ({})",
                 self.url,
                 describe(&error)
-            ))),
+            )),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! A queue as a source: its options and their checks.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,7 +13,6 @@ use super::assignment;
 use super::broker::{Sqs, is_fifo};
 use super::message::{MESSAGE_ID, Reading};
 use super::queue::{LONGEST_VISIBILITY, MAX_RETENTION, Queue};
-use super::session::Session;
 use crate::brokers::common::{id_options, sole_reader};
 
 const LONGEST_WAIT: Duration = Duration::from_secs(20);
@@ -251,10 +249,13 @@ impl Source for SqsSource {
             Some(stated) => stated,
             None => self.queue.settings().await?.visibility,
         };
-        let session = Session::start(self.queue.clone(), visibility, prefetch.get());
-        if self.is_extended {
-            tokio::spawn(Arc::clone(&session).extend());
-        }
-        Ok(assignment::new(session, self.wait, self.reading))
+        Ok(assignment::open(
+            self.queue.clone(),
+            self.reading,
+            self.wait,
+            visibility,
+            self.is_extended,
+            prefetch,
+        ))
     }
 }

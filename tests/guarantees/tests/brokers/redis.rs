@@ -220,9 +220,11 @@ async fn what_is_in_flight_is_not_delivered_again_when_its_lease_is_over() {
     stream.publish(&["m-1"]).await;
     let mut assignment = open(stream.source().lease(LONG), 3).await;
     expect(&mut assignment, "m-1").await;
-    stream.publish(&["m-2"]).await;
+    // In one script, so that the assignment's open read does not get the entry.
+    let add = "'XADD','$key','*','message-id','m-2'";
+    let read = "'XREADGROUP','GROUP','$group','dead','STREAMS','$key','>'";
     stream
-        .run("XREADGROUP GROUP $group dead STREAMS $key >")
+        .run(&format!("EVAL redis.call({add});redis.call({read}) 1 $key"))
         .await;
     for entry in stream.pending().await {
         stream

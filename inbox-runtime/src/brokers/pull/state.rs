@@ -1,0 +1,124 @@
+//! The state that the pull loop shares with its broker: unsettled messages, and whether the assignment has ended.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use inbox_core::SettleToken;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::brokers::common::lock;
+
+/// The state of one assignment. `H` is the broker's handle of a delivery.
+pub(crate) struct PullState<H> {
+    /// Cancelled when the assignment is lost or dropped.
+    pub(crate) ended: CancellationToken,
+    /// Cancelled when no more messages are wanted: on a stop, and together with `ended`.
+    pub(crate) stopped: CancellationToken,
+    /// Locked while an extension is being sent.
+    pub(super) extending: tokio::sync::Mutex<()>,
+    pub(super) room_freed: Notify,
+    pub(super) error: OnceLock<String>,
+    prefetch: usize,
+    slots: Mutex<Slots<H>>,
+}
+
+struct Slots<H> {
+    /// The handle of each token, and when its lease last started.
+    unsettled: BTreeMap<u64, (H, Instant)>,
+    /// The number of acks and nacks that are being sent.
+    settling: usize,
+}
+
+impl<H: Clone> PullState<H> {
+    pub(crate) fn new(prefetch: NonZeroUsize) -> Arc<Self> {
+        let ended = CancellationToken::new();
+        Arc::new(Self {
+            stopped: ended.child_token(),
+            ended,
+            extending: tokio::sync::Mutex::default(),
+            room_freed: Notify::new(),
+            error: OnceLock::new(),
+            prefetch: prefetch.get(),
+            slots: Mutex::new(Slots {
+                unsettled: BTreeMap::new(),
+                settling: 0,
+            }),
+        })
+    }
+
+    /// Ends the assignment. The runtime is told the first error.
+    pub(crate) fn fail(&self, error: String) {
+        let _ = self.error.set(error);
+        self.ended.cancel();
+    }
+
+    /// Returns the handles of the unsettled messages that match `filter`, oldest first.
+    #[cfg(any(feature = "redis", feature = "sqs"))]
+    pub(crate) fn unsettled(&self, filter: impl Fn(&H) -> bool) -> Vec<H> {
+        let slots = lock(&self.slots);
+        let handles = slots.unsettled.values().map(|(handle, _)| handle);
+        handles.filter(|handle| filter(handle)).cloned().collect()
+    }
+
+    /// Waits for the current extension, which would undo a nack that overtook it.
+    pub(crate) async fn wait_for_extension(&self) {
+        drop(self.extending.lock().await);
+    }
+
+    /// Returns the number of free slots in the prefetch.
+    pub(super) fn room(&self) -> usize {
+        let slots = lock(&self.slots);
+        let used = slots.unsettled.len() + slots.settling;
+        self.prefetch.saturating_sub(used)
+    }
+
+    pub(super) fn insert(&self, token: &SettleToken, handle: H, now: Instant) {
+        let unsettled = &mut lock(&self.slots).unsettled;
+        unsettled.insert(token.number(), (handle, now));
+    }
+
+    /// Returns the handles whose leases are at least `age` old, and records that they start again now.
+    pub(super) fn take_due(&self, age: Duration) -> Vec<H> {
+        let now = Instant::now();
+        let mut due = Vec::new();
+        for (handle, started) in lock(&self.slots).unsettled.values_mut() {
+            if now.saturating_duration_since(*started) >= age {
+                *started = now;
+                due.push(handle.clone());
+            }
+        }
+        due
+    }
+}
+
+/// Keeps the slots of messages occupied while they are being settled. Dropping it frees them.
+pub(super) struct Settling<'a, H> {
+    state: &'a PullState<H>,
+    slots: usize,
+}
+
+impl<'a, H> Settling<'a, H> {
+    pub(super) const fn new(state: &'a PullState<H>) -> Self {
+        Self { state, slots: 0 }
+    }
+
+    /// Stops extending a message and returns its handle, or `None` if the token is unknown or already settled.
+    pub(super) fn take(&mut self, token: &SettleToken) -> Option<H> {
+        let mut slots = lock(&self.state.slots);
+        let (handle, _) = slots.unsettled.remove(&token.number())?;
+        slots.settling += 1;
+        self.slots += 1;
+        Some(handle)
+    }
+}
+
+impl<H> Drop for Settling<'_, H> {
+    fn drop(&mut self) {
+        lock(&self.state.slots).settling -= self.slots;
+        self.state.room_freed.notify_one();
+    }
+}

@@ -1,0 +1,115 @@
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::{Assignment, Delivery, Disposition, Envelope, SettleToken};
+use tokio::time::sleep;
+
+use super::{Fetched, PullBroker, PullOptions, PullState, SettleResults, open};
+use crate::brokers::common::{NACK, lock, next_token};
+
+/// How long the fake broker takes for a request.
+const ROUND_TRIP: Duration = Duration::from_secs(1);
+
+/// An endless queue that logs each request when it completes.
+#[derive(Default)]
+struct Fake {
+    delivered: AtomicU32,
+    log: Mutex<Vec<String>>,
+}
+
+impl Fake {
+    async fn request(&self, entry: String, time: Duration, count: usize) -> SettleResults {
+        sleep(time).await;
+        lock(&self.log).push(entry);
+        (0..count).map(|_| Ok(())).collect()
+    }
+
+    /// Returns the requests that completed until `time` from now.
+    async fn requests(&self, time: Duration) -> Vec<String> {
+        sleep(time).await;
+        std::mem::take(&mut lock(&self.log))
+    }
+}
+
+#[async_trait]
+impl PullBroker for Fake {
+    type Handle = u32;
+
+    async fn fetch(&self, limit: usize) -> Result<Fetched<u32>, String> {
+        lock(&self.log).push(format!("fetch {limit}"));
+        let message = |_| {
+            let handle = self.delivered.fetch_add(1, Ordering::Relaxed);
+            (handle, Delivery::new(Envelope::new(""), next_token()))
+        };
+        Ok((0..limit).map(message).collect())
+    }
+
+    async fn ack(&self, handles: Vec<u32>) -> SettleResults {
+        let entry = format!("ack {handles:?}");
+        self.request(entry, ROUND_TRIP, handles.len()).await
+    }
+
+    async fn nack(&self, handles: Vec<(u32, Duration)>) -> SettleResults {
+        let entry = format!("nack {handles:?}");
+        self.request(entry, ROUND_TRIP, handles.len()).await
+    }
+
+    async fn extend(&self, handles: Vec<u32>) {
+        if !handles.is_empty() {
+            let entry = format!("extend {handles:?}");
+            self.request(entry, ROUND_TRIP * 5, 0).await;
+        }
+    }
+}
+
+fn start(prefetch: usize, options: PullOptions) -> (Arc<Fake>, Assignment) {
+    let broker = Arc::new(Fake::default());
+    let state = PullState::new(NonZeroUsize::new(prefetch).unwrap());
+    (Arc::clone(&broker), open(broker, state, options))
+}
+
+async fn next(assignment: &mut Assignment) -> SettleToken {
+    assignment.deliveries.next().await.unwrap().unwrap().token
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_is_refilled_after_its_ack_and_a_small_fetch_lingers() {
+    let options = PullOptions {
+        min_batch: 2,
+        linger: ROUND_TRIP * 10,
+        ..PullOptions::default()
+    };
+    let (broker, mut assignment) = start(4, options);
+    for _ in 0..3 {
+        let ack = (next(&mut assignment).await, Disposition::Ack);
+        assignment.settle.settle(vec![ack]).await;
+    }
+    assert_eq!(
+        broker.requests(ROUND_TRIP).await,
+        ["fetch 4", "ack [0]", "ack [1]", "fetch 2", "ack [2]"]
+    );
+    assert_eq!(broker.requests(ROUND_TRIP * 100).await, ["fetch 1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_extension_reaches_the_broker_after_a_nack() {
+    let options = PullOptions {
+        lease: Some(ROUND_TRIP * 60),
+        ..PullOptions::default()
+    };
+    let (broker, mut assignment) = start(2, options);
+    let (first, _second) = (next(&mut assignment).await, next(&mut assignment).await);
+    assignment.deliveries.stop().await;
+    // The first extension starts after 10 round trips and takes 5.
+    assert_eq!(broker.requests(ROUND_TRIP * 11).await, ["fetch 2"]);
+    assignment.settle.settle(vec![(first, NACK)]).await;
+    assert_eq!(
+        broker.requests(ROUND_TRIP * 10).await,
+        ["extend [0, 1]", "nack [(0, 0ns)]", "extend [1]"]
+    );
+    drop(assignment);
+    assert_eq!(broker.requests(ROUND_TRIP * 100).await, [""; 0]);
+}
