@@ -94,7 +94,6 @@
 //! | `dashboard` | no | [`Dashboard`]: a page for operators, as a router of axum 0.8 |
 //! | `cli` | no | [the program `inbox`](guide::operating), for `cargo install` |
 //! | `testing` | no | [`testing`]: a kit for the tests of your handlers |
-//! | `conformance` | no | [`testing::conformance`]: the suite that every broker adapter must pass |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod admin;
@@ -141,8 +140,8 @@ pub use inbox_core::{
     Response, State, Steps, Tables, Tx,
 };
 
-/// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and prove it with
-/// [`testing::conformance`]. An application needs none of this.
+/// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and test it with
+/// the `inbox-conformance` crate. An application needs none of this.
 pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::{

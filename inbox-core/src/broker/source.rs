@@ -21,7 +21,7 @@ use crate::message::IdSource;
 /// # The contract of an adapter
 ///
 /// An adapter is this trait, [`Deliveries`] and [`Settle`]. It keeps no message and decides nothing about one; it says
-/// what the broker does. `inbox_runtime::testing::conformance` proves it against its real broker.
+/// what the broker does. The `inbox-conformance` crate tests it against a real broker.
 ///
 /// **Nothing is lost, nothing is settled early.** Only [`Disposition::Ack`](crate::Disposition::Ack) takes a message from the broker. The adapter
 /// consumes without any automatic ack, position or commit. What an assignment leaves behind, whether it was dropped,

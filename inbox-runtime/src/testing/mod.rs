@@ -1,14 +1,10 @@
 //! Test your handlers on your own database: [`TestInbox`], and the [chapter of the guide](crate::guide::testing).
 //!
-//! The rest is for tests of your own design. A hook can stop or observe the path at each [`Step`]; [`recorded`] notes
-//! the order of events; [`Patience`] waits. Whoever writes an adapter for a broker proves it with [`conformance`].
+//! The rest is for tests of your own design. A hook can stop or observe the path at each [`Step`], and [`Patience`] waits.
+//! To test a broker adapter, use the `inbox-conformance` crate.
 
-#[cfg(feature = "conformance")]
-#[cfg_attr(docsrs, doc(cfg(feature = "conformance")))]
-pub mod conformance;
 mod kit;
 mod patience;
-pub mod recorded;
 
 pub use kit::{Checks, Outcome, Published, TestInbox, message};
 pub use patience::Patience;

@@ -45,7 +45,7 @@ pub use database::{
 };
 pub use environment::{environment, unique};
 pub use event_log::EventLog;
-pub use inbox_runtime::testing::recorded;
+pub use inbox_conformance::recorded;
 pub use orders::{OrderPlaced, order};
 pub use running::Running;
 pub use waiting::{all_acked, eventually, wait_for};

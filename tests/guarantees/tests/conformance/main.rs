@@ -1,4 +1,4 @@
-//! Every broker adapter of this project passes the suite of the testing kit, and the suite catches adapters that are wrong.
+//! Every broker adapter of this project passes the conformance suite, and the suite catches adapters that are wrong.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
@@ -29,7 +29,7 @@ mod slow {
 fn the_page_about_the_adapters_lists_every_case() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/adapters.md");
     let page = std::fs::read_to_string(page).unwrap();
-    for case in inbox_runtime::testing::conformance::Case::ALL {
+    for case in inbox_conformance::Case::ALL {
         let name = case.name();
         assert!(
             page.contains(&format!("\n| `{name}` |")),

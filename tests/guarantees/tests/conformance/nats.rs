@@ -6,11 +6,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_conformance::{self as conformance, Ability, Case, Rig, Setup, suite};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, Tap};
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
-use inbox_runtime::testing::conformance::{self, Ability, Case, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
 use serde_json::json;
 use tokio::sync::RwLock;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, Tap};
 use inbox_guarantees::unique;
 use inbox_runtime::brokers::{Redis, RedisSource};
-use inbox_runtime::testing::conformance::{Ability, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;

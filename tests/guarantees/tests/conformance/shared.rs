@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use inbox_conformance::Setup;
 use inbox_core::Publisher;
 use inbox_guarantees::environment;
 use inbox_guarantees::servers::OwnServer;
 use inbox_runtime::testing::Patience;
-use inbox_runtime::testing::conformance::Setup;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::task::block_in_place;
 

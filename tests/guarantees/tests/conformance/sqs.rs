@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_conformance::{self as conformance, Ability, Case, Rig, Setup, suite};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::sqs::TestQueue;
 use inbox_runtime::brokers::SqsSource;
-use inbox_runtime::testing::conformance::{self, Ability, Case, Rig, Setup, suite};
 use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;

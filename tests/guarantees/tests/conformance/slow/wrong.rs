@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_conformance::{Ability, Case, Outcome, Rig, Setup, run};
 use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Reply, Settle, SettleError,
     SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
-use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run};
 use inbox_runtime::{BoxError, Envelope, Headers};
 
 use crate::faults::{FAULT, Fault};

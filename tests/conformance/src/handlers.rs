@@ -4,16 +4,18 @@ use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{
-    BatchLimits, BoxError, CallError, DecodeError, Envelope, Handler, HandlerError, HandlerFuture,
-    HandlerSpec, Incoming, Requirements, Source, Tx,
+use inbox_runtime::adapter::Source;
+use inbox_runtime::handler::{
+    BatchLimits, CallError, DecodeError, Handler, HandlerFuture, HandlerSpec, Incoming,
+    Requirements,
+};
+use inbox_runtime::testing::Patience;
+use inbox_runtime::{
+    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, RetryPolicy, ShutdownReport, Tx,
 };
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
-
-use crate::testing::patience::Patience;
-use crate::{Inbox, InboxBuilder, RetryPolicy, ShutdownReport};
 
 const ATTEMPTS: u32 = 4;
 
@@ -22,7 +24,7 @@ const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 /// Records the handler's calls and releases slow messages. A message's id selects the behaviour: see [`Bill`].
 #[derive(Debug, Clone)]
-pub(super) struct Probe(Arc<State>);
+pub(crate) struct Probe(Arc<State>);
 
 #[derive(Debug)]
 struct State {
@@ -31,7 +33,7 @@ struct State {
 }
 
 impl Probe {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Arc::new(State {
             entered: Mutex::default(),
             permits: Semaphore::new(0),
@@ -39,31 +41,31 @@ impl Probe {
     }
 
     /// How often a handler of `billing` was called with the message.
-    pub(super) fn entered(&self, id: &str) -> usize {
+    pub(crate) fn entered(&self, id: &str) -> usize {
         let entered = self.0.entered.lock();
         let entered = entered.unwrap_or_else(PoisonError::into_inner);
         entered.iter().filter(|entered| *entered == id).count()
     }
 
     /// Lets so many slow messages pass.
-    pub(super) fn pass(&self, messages: usize) {
+    pub(crate) fn pass(&self, messages: usize) {
         self.0.permits.add_permits(messages);
     }
 }
 
 /// An order of 100 for acc-1.
-pub(super) fn order(id: impl Into<String>) -> Envelope {
+pub(crate) fn order(id: impl Into<String>) -> Envelope {
     Envelope::new(r#"{"account":"acc-1","amount":100}"#)
         .id(id)
         .message_type("OrderPlaced")
 }
 
 /// The ids `PREFIX-0`, `PREFIX-1` and so on.
-pub(super) fn numbered(prefix: &str, count: usize) -> Vec<String> {
+pub(crate) fn numbered(prefix: &str, count: usize) -> Vec<String> {
     (0..count).map(|n| format!("{prefix}-{n}")).collect()
 }
 
-pub(super) fn orders<I: Into<String>>(ids: impl IntoIterator<Item = I>) -> Vec<Envelope> {
+pub(crate) fn orders<I: Into<String>>(ids: impl IntoIterator<Item = I>) -> Vec<Envelope> {
     ids.into_iter().map(order).collect()
 }
 
@@ -149,7 +151,7 @@ impl Handler for Notify {
 
 /// Bills a whole batch in two statements, so that a case with many messages loads the broker and not the ledger.
 #[derive(Debug)]
-pub(super) struct BillBatch;
+pub(crate) struct BillBatch;
 
 impl Handler for BillBatch {
     type Db = Sqlite;
@@ -209,14 +211,14 @@ async fn bill(
 }
 
 /// Its handlers see the ids as they were published, also those of a sender.
-pub(super) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxBuilder<Sqlite> {
+pub(crate) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxBuilder<Sqlite> {
     Inbox::builder(pool.clone())
         .source("orders", source)
         .shared_id_space(["orders"])
 }
 
 /// The inbox of a case: consumer `billing`, one message in a transaction.
-pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
+pub(crate) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
     without_handlers(pool, source)
         .register(Bill(probe.clone()))
         .messages_per_transaction(1)
@@ -229,19 +231,19 @@ pub(super) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> In
 }
 
 /// The same with the consumer `notifications` besides.
-pub(super) fn with_notifications(inbox: InboxBuilder<Sqlite>) -> InboxBuilder<Sqlite> {
+pub(crate) fn with_notifications(inbox: InboxBuilder<Sqlite>) -> InboxBuilder<Sqlite> {
     inbox.register(Notify)
 }
 
 /// An inbox that runs until it is stopped.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(crate) struct Running {
     stop: oneshot::Sender<()>,
     task: JoinHandle<ShutdownReport>,
 }
 
 impl Running {
-    pub(super) async fn start(inbox: InboxBuilder<Sqlite>) -> Result<Self, BoxError> {
+    pub(crate) async fn start(inbox: InboxBuilder<Sqlite>) -> Result<Self, BoxError> {
         let inbox = inbox.build().await?;
         let (stop, stopped) = oneshot::channel::<()>();
         let task = tokio::spawn(inbox.run_until(async {
@@ -251,7 +253,7 @@ impl Running {
     }
 
     /// Stops it and waits for its end.
-    pub(super) async fn stop(self, patience: Duration) -> Result<ShutdownReport, BoxError> {
+    pub(crate) async fn stop(self, patience: Duration) -> Result<ShutdownReport, BoxError> {
         drop(self.stop);
         match Patience::new(patience).wait_for(self.task).await {
             Some(stopped) => Ok(stopped?),

@@ -1,15 +1,19 @@
-//! The suite that every broker adapter must pass.
+//! The conformance suite for broker adapters of [`inbox_runtime`].
 //!
-//! The macro [`suite!`] makes one test of each [`Case`]. It needs a [`Rig`]: how to make a queue, how to publish, and what else can be
-//! done to the broker from outside. Handlers bill in a SQLite file, so nothing but the broker has to run. What is asserted
-//! are the rows they wrote, the order of events, and what the broker has left.
+//! Add this crate as a dev-dependency, implement [`Rig`] for your broker, and call [`suite!`], which generates one test for
+//! each [`Case`]. The rig creates a queue, publishes to it, and can disrupt the broker. Handlers write to a SQLite file, so
+//! only the broker has to run. The cases check the rows that the handlers wrote, the order of events, and what is left in
+//! the queue.
 //!
-//! A case that a broker cannot have (a restart of one that lives in the process) is never left out in silence: its test
-//! says on the standard error which case does not apply, and why; so does `which_cases_apply` for all of them, and
-//! [`run_all`] for a program of your own.
+//! A case that does not apply to a broker, such as restarting an in-process one, prints the reason to standard error. The
+//! generated test `which_cases_apply` lists all such cases. [`run_all`] runs the suite without a test harness, and
+//! [`recorded`] records deliveries and acks for tests of your own.
 //!
-//! What an adapter promises is written at [`Source`](inbox_core::Source). Here is a whole one, for a queue in memory, with
-//! its rig:
+//! [`Source`](inbox_runtime::adapter::Source) documents the contract of an adapter.
+//!
+//! # Examples
+//!
+//! A complete adapter for an in-memory queue, with its rig:
 //!
 //! ```
 //! use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +22,7 @@
 //! use std::sync::{Arc, Mutex};
 //!
 //! use async_trait::async_trait;
-//! use inbox_runtime::testing::conformance::{Ability, Case, Outcome, Rig, Setup, run, suite};
+//! use inbox_conformance::{Ability, Case, Outcome, Rig, Setup, run, suite};
 //! use inbox_runtime::adapter::{Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source, SourceError, Disposition};
 //! use inbox_runtime::brokers::IdSource;
 //! use inbox_runtime::{BoxError, Envelope};
@@ -172,7 +176,7 @@
 //!
 //! // One test of each case, where the adapter's tests are.
 //! mod tiny {
-//!     use super::*;
+//!     use crate::*;
 //!     suite!(TinyRig);
 //! }
 //!
@@ -198,6 +202,7 @@ mod impaired;
 mod ledger;
 mod process;
 mod queue;
+pub mod recorded;
 mod rig;
 mod runner;
 
@@ -208,6 +213,3 @@ mod inbox_cases;
 pub use catalog::Case;
 pub use rig::{Ability, Rig, Setup};
 pub use runner::{Outcome, Report, consumer_process, list_cases, run, run_all, test};
-
-#[doc(inline)]
-pub use crate::__conformance_suite as suite;

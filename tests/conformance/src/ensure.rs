@@ -1,7 +1,7 @@
 //! Assertions that return an error instead of panicking, so that a failed case can be reported.
 
 /// The result of a case, or of one of its checks.
-pub(super) type Checked = Result<(), inbox_core::BoxError>;
+pub(crate) type Checked = Result<(), inbox_runtime::BoxError>;
 
 macro_rules! ensure {
     ($holds:expr, $($text:tt)+) => {
@@ -24,4 +24,4 @@ macro_rules! ensure_eq {
     };
 }
 
-pub(super) use {ensure, ensure_eq};
+pub(crate) use {ensure, ensure_eq};

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{BoxError, Capabilities, Envelope, Source};
+use inbox_runtime::adapter::{Capabilities, Source};
+use inbox_runtime::{BoxError, Envelope};
 
 /// A new, empty queue (topic, stream) on a broker, and what a test can do to both.
 ///
 /// The suite makes one for each case. What the broker, or the rig, cannot do is declared in [`lacks`](Self::lacks); the
 /// cases that need it are then reported as not applying, with that reason. An error of any method fails the case.
 ///
-/// Where the source's [`Peer`](inbox_core::Peer) is a sender, the rig is that sender: it keeps what is published, and sends
+/// Where the source's [`Peer`](inbox_runtime::adapter::Peer) is a sender, the rig is that sender: it keeps what is published, and sends
 /// it until it is accepted or [refused](Self::refused). No case relies on the order of arrival, unless acks do.
 #[async_trait]
 pub trait Rig: Sized + Send + Sync + 'static {

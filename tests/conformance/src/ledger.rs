@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use inbox_core::BoxError;
+use inbox_runtime::BoxError;
 use sqlx::SqlitePool;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 
 #[derive(Debug)]
-pub(super) struct Ledger {
-    pub(super) pool: SqlitePool,
+pub(crate) struct Ledger {
+    pub(crate) pool: SqlitePool,
     file: PathBuf,
     _folder: Folder,
 }
@@ -27,7 +27,7 @@ impl Drop for Folder {
 }
 
 impl Ledger {
-    pub(super) async fn new() -> Result<Self, BoxError> {
+    pub(crate) async fn new() -> Result<Self, BoxError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("inbox-conformance-{}-{number}", std::process::id());
@@ -41,7 +41,7 @@ impl Ledger {
                       CREATE TABLE accounts (id TEXT PRIMARY KEY, balance BIGINT NOT NULL);
                       INSERT INTO accounts (id, balance) VALUES ('acc-1', 0)";
         sqlx::raw_sql(tables).execute(&pool).await?;
-        crate::migrate(&pool).await?;
+        inbox_runtime::migrate(&pool).await?;
         Ok(Self {
             pool,
             file,
@@ -49,44 +49,44 @@ impl Ledger {
         })
     }
 
-    pub(super) fn file(&self) -> &Path {
+    pub(crate) fn file(&self) -> &Path {
         &self.file
     }
 
-    pub(super) async fn number(&self, sql: &'static str) -> Result<i64, BoxError> {
+    pub(crate) async fn number(&self, sql: &'static str) -> Result<i64, BoxError> {
         Ok(sqlx::query_scalar(sql).fetch_one(&self.pool).await?)
     }
 
-    pub(super) async fn rows(&self) -> Result<i64, BoxError> {
+    pub(crate) async fn rows(&self) -> Result<i64, BoxError> {
         self.number("SELECT count(*) FROM ledger").await
     }
 
-    pub(super) async fn rows_of(&self, id: &str) -> Result<i64, BoxError> {
+    pub(crate) async fn rows_of(&self, id: &str) -> Result<i64, BoxError> {
         let rows = sqlx::query_scalar("SELECT count(*) FROM ledger WHERE message_id = ?");
         Ok(rows.bind(id).fetch_one(&self.pool).await?)
     }
 
     /// Rows about messages that are not processed: dead, waiting, or failed.
-    pub(super) async fn unfinished(&self) -> Result<i64, BoxError> {
+    pub(crate) async fn unfinished(&self) -> Result<i64, BoxError> {
         let sql = "SELECT (SELECT count(*) FROM inbox_dead_letters) + (SELECT count(*) FROM inbox_messages) \
                    + (SELECT count(*) FROM inbox_attempts)";
         self.number(sql).await
     }
 
     /// The processes that billed.
-    pub(super) async fn processes(&self) -> Result<Vec<i64>, BoxError> {
+    pub(crate) async fn processes(&self) -> Result<Vec<i64>, BoxError> {
         let sql = "SELECT DISTINCT process FROM ledger";
         Ok(sqlx::query_scalar(sql).fetch_all(&self.pool).await?)
     }
 
     /// The reasons of the dead letters, sorted.
-    pub(super) async fn dead_letters(&self) -> Result<Vec<String>, BoxError> {
+    pub(crate) async fn dead_letters(&self) -> Result<Vec<String>, BoxError> {
         let sql = "SELECT reason FROM inbox_dead_letters ORDER BY reason";
         Ok(sqlx::query_scalar(sql).fetch_all(&self.pool).await?)
     }
 
     /// Each of these messages, and nothing else, was billed, once, by this consumer.
-    pub(super) async fn ensure_billed_by(
+    pub(crate) async fn ensure_billed_by(
         &self,
         consumer: &str,
         ids: impl IntoIterator<Item = impl Into<String>>,
@@ -148,7 +148,7 @@ fn difference(found: &BTreeMap<String, i64>, expected: &BTreeMap<String, i64>) -
 }
 
 /// As the documentation of the inbox advises: WAL, `synchronous = FULL`.
-pub(super) async fn open(file: &Path) -> Result<SqlitePool, sqlx::Error> {
+pub(crate) async fn open(file: &Path) -> Result<SqlitePool, sqlx::Error> {
     let options = SqliteConnectOptions::new()
         .filename(file)
         .create_if_missing(true)

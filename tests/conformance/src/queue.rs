@@ -5,39 +5,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{
-    Assignment, BoxError, Capabilities, Deliveries, Delivery, Disposition, IdFrom, IdSource,
-    Settle, SettleError, SettleToken, Source,
+use inbox_runtime::BoxError;
+use inbox_runtime::adapter::{
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
+    Source,
 };
+use inbox_runtime::brokers::IdSource;
+use inbox_runtime::handler::IdFrom;
+use inbox_runtime::testing::Patience;
 
-use super::rig::{Ability, Rig, Setup};
-use crate::testing::patience::Patience;
+use crate::rig::{Ability, Rig, Setup};
 
 /// The polling interval.
 const PACE: Duration = Duration::from_millis(20);
 
 /// The silence that counts as "nothing comes". On a slow machine it may miss a fault, but never invents one.
-pub(super) const QUIET: Duration = Duration::from_millis(700);
+pub(crate) const QUIET: Duration = Duration::from_millis(700);
 
 #[derive(Debug)]
-pub(super) struct Queue<R> {
-    pub(super) rig: R,
+pub(crate) struct Queue<R> {
+    pub(crate) rig: R,
 }
 
 impl<R: Rig> Queue<R> {
-    pub(super) async fn new(setup: Setup) -> Result<Self, BoxError> {
+    pub(crate) async fn new(setup: Setup) -> Result<Self, BoxError> {
         let patience = Patience::new(R::PATIENCE.max(Duration::from_secs(60)));
         let rig = patience.wait_for(R::fresh(setup)).await;
         let rig = rig.ok_or("the rig was not ready in time")?;
         Ok(Self { rig: rig? })
     }
 
-    pub(super) fn capabilities(&self) -> Capabilities {
+    pub(crate) fn capabilities(&self) -> Capabilities {
         self.rig.source().capabilities()
     }
 
     /// How long to wait for what an ended assignment left behind.
-    pub(super) fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         let capabilities = self.capabilities();
         let left_behind = capabilities.lease.or(capabilities.settle_window);
         // No case waits out a window of half an hour.
@@ -46,7 +49,7 @@ impl<R: Rig> Queue<R> {
     }
 
     /// Opens the queue; the broker may not be ready at once.
-    pub(super) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
+    pub(crate) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
         let source = self.rig.source();
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
         let mut patience = Patience::new(R::PATIENCE);
@@ -66,7 +69,7 @@ impl<R: Rig> Queue<R> {
         })
     }
 
-    pub(super) async fn eventually(
+    pub(crate) async fn eventually(
         &self,
         what: &str,
         mut holds: impl AsyncFnMut() -> Result<bool, BoxError>,
@@ -82,7 +85,7 @@ impl<R: Rig> Queue<R> {
     }
 
     /// Waits until the broker has nothing left, if it can count. Drop all assignments of a broker first.
-    pub(super) async fn ensure_empty(&self) -> Result<(), BoxError> {
+    pub(crate) async fn ensure_empty(&self) -> Result<(), BoxError> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
         }
@@ -105,7 +108,7 @@ impl<R: Rig> Queue<R> {
 }
 
 /// An open assignment, used as the runtime uses it.
-pub(super) struct Opened {
+pub(crate) struct Opened {
     deliveries: Box<dyn Deliveries>,
     settle: Arc<dyn Settle>,
     id_sources: Vec<IdSource>,
@@ -114,14 +117,14 @@ pub(super) struct Opened {
 
 /// A delivery with the id of its message.
 #[derive(Debug)]
-pub(super) struct Taken {
-    pub(super) id: String,
-    pub(super) delivery: Delivery,
+pub(crate) struct Taken {
+    pub(crate) id: String,
+    pub(crate) delivery: Delivery,
 }
 
 impl Opened {
     /// The next delivery, which has to come.
-    pub(super) async fn next(&mut self) -> Result<Taken, BoxError> {
+    pub(crate) async fn next(&mut self) -> Result<Taken, BoxError> {
         let next = self.deliveries.next();
         let next = Patience::new(self.patience).wait_for(next).await;
         let next = next.ok_or_else(|| format!("no delivery within {:?}", self.patience))?;
@@ -130,7 +133,7 @@ impl Opened {
     }
 
     /// The next delivery, if one comes within `time`.
-    pub(super) async fn next_within(&mut self, time: Duration) -> Result<Option<Taken>, BoxError> {
+    pub(crate) async fn next_within(&mut self, time: Duration) -> Result<Option<Taken>, BoxError> {
         match tokio::time::timeout(time, self.deliveries.next()).await {
             Ok(next) => Ok(next?.map(|delivery| self.named(delivery))),
             Err(_) => Ok(None),
@@ -138,14 +141,14 @@ impl Opened {
     }
 
     /// The next delivery, if asking once is enough; the wait is dropped at its first await point.
-    pub(super) fn next_at_once(&mut self) -> Result<Option<Taken>, BoxError> {
+    pub(crate) fn next_at_once(&mut self) -> Result<Option<Taken>, BoxError> {
         match self.deliveries.next().now_or_never() {
             Some(next) => Ok(next?.map(|delivery| self.named(delivery))),
             None => Ok(None),
         }
     }
 
-    pub(super) async fn take(&mut self, deliveries: usize) -> Result<Vec<Taken>, BoxError> {
+    pub(crate) async fn take(&mut self, deliveries: usize) -> Result<Vec<Taken>, BoxError> {
         let mut taken = Vec::new();
         while taken.len() < deliveries {
             let so_far = taken.len();
@@ -156,7 +159,7 @@ impl Opened {
     }
 
     /// Takes until each of these ids has come, whatever comes besides, in the order in which they came first.
-    pub(super) async fn take_ids(&mut self, ids: &[&str]) -> Result<Vec<Taken>, BoxError> {
+    pub(crate) async fn take_ids(&mut self, ids: &[&str]) -> Result<Vec<Taken>, BoxError> {
         let mut taken: Vec<Taken> = Vec::new();
         loop {
             let missing = ids.iter().find(|id| taken.iter().all(|one| one.id != **id));
@@ -178,13 +181,13 @@ impl Opened {
         }
     }
 
-    pub(super) async fn stop(&mut self) -> Result<(), BoxError> {
+    pub(crate) async fn stop(&mut self) -> Result<(), BoxError> {
         let stopping = self.deliveries.stop();
         let stopped = Patience::new(self.patience).wait_for(stopping).await;
         Ok(stopped.ok_or_else(|| format!("`stop` did not end within {:?}", self.patience))?)
     }
 
-    pub(super) async fn settle(
+    pub(crate) async fn settle(
         &self,
         verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Result<Vec<Result<(), SettleError>>, BoxError> {
@@ -200,7 +203,7 @@ impl Opened {
     }
 
     /// Settles deliveries in one call, each of which has to work.
-    pub(super) async fn settle_all(
+    pub(crate) async fn settle_all(
         &self,
         deliveries: impl IntoIterator<Item = Taken>,
         verdict: Disposition,
@@ -217,7 +220,7 @@ impl Opened {
         Ok(())
     }
 
-    pub(super) async fn ack(&self, taken: Taken) -> Result<(), BoxError> {
+    pub(crate) async fn ack(&self, taken: Taken) -> Result<(), BoxError> {
         self.settle_all([taken], Disposition::Ack).await
     }
 }

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::io::Write as _;
 
-use inbox_core::BoxError;
+use inbox_runtime::BoxError;
 
-use super::catalog::Case;
-use super::ensure::Checked;
-use super::process::{self, new_runtime};
-use super::rig::{Ability, Rig, Setup};
-use super::{adapter_cases, crash_cases, inbox_cases};
+use crate::catalog::Case;
+use crate::ensure::Checked;
+use crate::process::{self, new_runtime};
+use crate::rig::{Ability, Rig, Setup};
+use crate::{adapter_cases, crash_cases, inbox_cases};
 
 impl Case {
     /// Why it does not apply; `None`: it does.

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Disposition, Envelope, SettleToken};
+use inbox_runtime::adapter::{Disposition, SettleToken};
+use inbox_runtime::testing::Patience;
+use inbox_runtime::{BoxError, Envelope};
 use tokio::time::Instant;
 
-use super::ensure::{Checked, ensure, ensure_eq};
-use super::handlers::{numbered, order, orders};
-use super::queue::{Opened, QUIET, Queue, Taken};
-use super::rig::{Rig, Setup};
-use crate::testing::patience::Patience;
+use crate::ensure::{Checked, ensure, ensure_eq};
+use crate::handlers::{numbered, order, orders};
+use crate::queue::{Opened, QUIET, Queue, Taken};
+use crate::rig::{Rig, Setup};
 
 const AT_ONCE: Disposition = Disposition::Nack { delay: None };
 
@@ -24,7 +25,7 @@ fn pick(taken: &mut Vec<Taken>, id: &str) -> Result<Taken, BoxError> {
     Ok(taken.remove(position))
 }
 
-pub(super) async fn arrives_unchanged<R: Rig>() -> Checked {
+pub(crate) async fn arrives_unchanged<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let every_byte: Vec<u8> = (0..=255).collect();
     let payloads = [
@@ -77,7 +78,7 @@ pub(super) async fn arrives_unchanged<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn unsettled_comes_again<R: Rig>() -> Checked {
+pub(crate) async fn unsettled_comes_again<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
     let mut first = queue.open(3).await?;
@@ -106,7 +107,7 @@ async fn ensure_silent(opened: &mut Opened, why: &str) -> Checked {
     }
 }
 
-pub(super) async fn any_order<R: Rig>() -> Checked {
+pub(crate) async fn any_order<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let all = numbered("m", 24);
     queue.rig.publish(&orders(&all)).await?;
@@ -164,7 +165,7 @@ async fn drain(opened: &mut Opened) -> Result<Vec<Taken>, BoxError> {
     Ok(rest)
 }
 
-pub(super) async fn settled_once<R: Rig>() -> Checked {
+pub(crate) async fn settled_once<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue
         .rig
@@ -207,7 +208,7 @@ pub(super) async fn settled_once<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn stale_tokens<R: Rig>() -> Checked {
+pub(crate) async fn stale_tokens<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
     let mut first = queue.open(1).await?;
@@ -248,7 +249,7 @@ pub(super) async fn stale_tokens<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn handed_back<R: Rig>() -> Checked {
+pub(crate) async fn handed_back<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
     let mut first = queue.open(3).await?;
@@ -284,7 +285,7 @@ pub(super) async fn handed_back<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
+pub(crate) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let longest = queue.capabilities().max_delay.unwrap_or_default();
     let delay = longest.min(Duration::from_secs(2));
@@ -313,7 +314,7 @@ pub(super) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn counted<R: Rig>() -> Checked {
+pub(crate) async fn counted<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue.rig.publish(&orders(["m-1"])).await?;
     let mut last = None;
@@ -344,7 +345,7 @@ pub(super) async fn counted<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn within_the_prefetch<R: Rig>() -> Checked {
+pub(crate) async fn within_the_prefetch<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let all = numbered("m", 12);
     queue.rig.publish(&orders(all)).await?;
@@ -364,7 +365,7 @@ pub(super) async fn within_the_prefetch<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn dropped_waits<R: Rig>() -> Checked {
+pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
     const MESSAGES: usize = 200;
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let mut opened = queue.open(MESSAGES).await?;
@@ -410,7 +411,7 @@ pub(super) async fn dropped_waits<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn stopped<R: Rig>() -> Checked {
+pub(crate) async fn stopped<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let all = numbered("m", 6);
     queue.rig.publish(&orders(all)).await?;
@@ -435,7 +436,7 @@ pub(super) async fn stopped<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(super) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
+pub(crate) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::ShortWindow).await?;
     let lease = queue
         .capabilities()

@@ -4,19 +4,18 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use futures_util::future::join_all;
-use inbox_core::BoxError;
+use inbox_runtime::BoxError;
+use inbox_runtime::testing::{Patience, Step};
 
-use super::ensure::{Checked, ensure, ensure_eq};
-use super::fixture::Fixture;
-use super::handlers::{Running, inbox, orders};
-use super::impaired::{HidesWindow, LosesAck};
-use super::ledger;
-use super::process::{Process, new_runtime};
-use super::rig::{Rig, Setup};
-use crate::observe::Step;
-use crate::testing::patience::Patience;
+use crate::ensure::{Checked, ensure, ensure_eq};
+use crate::fixture::Fixture;
+use crate::handlers::{Running, inbox, orders};
+use crate::impaired::{HidesWindow, LosesAck};
+use crate::ledger;
+use crate::process::{Process, new_runtime};
+use crate::rig::{Rig, Setup};
 
-pub(super) async fn lost_ack<R: Rig>() -> Checked {
+pub(crate) async fn lost_ack<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["m-1", "m-2", "m-3"];
     app.publish(ids).await?;
@@ -57,7 +56,7 @@ async fn at_each_step<F: Future<Output = Checked>>(check: impl Fn(Step) -> F) ->
     Ok(())
 }
 
-pub(super) async fn sudden_end<R: Rig>() -> Checked {
+pub(crate) async fn sudden_end<R: Rig>() -> Checked {
     at_each_step(end_at::<R>).await
 }
 
@@ -112,7 +111,7 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
     app.finish(&ids).await
 }
 
-pub(super) async fn killed<R: Rig>(entry: &str) -> Checked {
+pub(crate) async fn killed<R: Rig>(entry: &str) -> Checked {
     at_each_step(|step| killed_at::<R>(entry, step)).await
 }
 
@@ -137,7 +136,7 @@ async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
 }
 
 /// Publishes until each process has billed something: all must take part, but the broker need not be fair.
-pub(super) async fn processes_share<R: Rig>(entry: &str, processes: usize) -> Checked {
+pub(crate) async fn processes_share<R: Rig>(entry: &str, processes: usize) -> Checked {
     const WAVE: usize = 100;
     let app = Fixture::<R>::new(Setup::SharedLoad).await?;
     let start = || {
@@ -198,7 +197,7 @@ async fn publish_until_each_bills<R: Rig>(
     }
 }
 
-pub(super) async fn beyond_the_window<R: Rig>() -> Checked {
+pub(crate) async fn beyond_the_window<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::ShortWindow).await?;
     let ids = ["slow-1", "m-2"];
     app.publish(ids).await?;
@@ -221,7 +220,7 @@ pub(super) async fn beyond_the_window<R: Rig>() -> Checked {
     Ok(())
 }
 
-pub(super) async fn cut<R: Rig>() -> Checked {
+pub(crate) async fn cut<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["slow-1", "m-2", "m-3"];
     app.publish(ids).await?;
@@ -244,7 +243,7 @@ pub(super) async fn cut<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-pub(super) async fn broker_ends<R: Rig>(is_graceful: bool) -> Checked {
+pub(crate) async fn broker_ends<R: Rig>(is_graceful: bool) -> Checked {
     let app = Fixture::<R>::new(Setup::OwnBroker).await?;
     let rig = &app.queue.rig;
     rig.publish(&orders(["m-1"])).await?;

@@ -1,24 +1,25 @@
 //! An application around a case's queue: inbox, handlers and ledger.
 
-use inbox_core::{BoxError, Disposition, Peer};
+use inbox_runtime::BoxError;
+use inbox_runtime::adapter::{Disposition, Peer};
+use inbox_runtime::testing::Patience;
 
-use super::ensure::Checked;
-use super::handlers::{Probe, Running, inbox, orders};
-use super::impaired::HidesWindow;
-use super::ledger::Ledger;
-use super::queue::{QUIET, Queue};
-use super::rig::{Ability, Rig, Setup};
-use crate::testing::patience::Patience;
-use crate::testing::recorded::{Event, Record, Recorded};
+use crate::ensure::Checked;
+use crate::handlers::{Probe, Running, inbox, orders};
+use crate::impaired::HidesWindow;
+use crate::ledger::Ledger;
+use crate::queue::{QUIET, Queue};
+use crate::recorded::{Event, Record, Recorded};
+use crate::rig::{Ability, Rig, Setup};
 
-pub(super) struct Fixture<R> {
-    pub(super) queue: Queue<R>,
-    pub(super) ledger: Ledger,
-    pub(super) probe: Probe,
+pub(crate) struct Fixture<R> {
+    pub(crate) queue: Queue<R>,
+    pub(crate) ledger: Ledger,
+    pub(crate) probe: Probe,
 }
 
 impl<R: Rig> Fixture<R> {
-    pub(super) async fn new(setup: Setup) -> Result<Self, BoxError> {
+    pub(crate) async fn new(setup: Setup) -> Result<Self, BoxError> {
         Ok(Self {
             queue: Queue::new(setup).await?,
             ledger: Ledger::new().await?,
@@ -26,18 +27,18 @@ impl<R: Rig> Fixture<R> {
         })
     }
 
-    pub(super) fn recorded(&self) -> (Recorded<R::Source>, Record) {
+    pub(crate) fn recorded(&self) -> (Recorded<R::Source>, Record) {
         Recorded::new(self.queue.rig.source())
     }
 
     /// An inbox that records what it does.
-    pub(super) async fn run(&self) -> Result<(Running, Record), BoxError> {
+    pub(crate) async fn run(&self) -> Result<(Running, Record), BoxError> {
         let (source, record) = self.recorded();
         let inbox = inbox(&self.ledger.pool, source, &self.probe).on_step(record.step_hook());
         Ok((Running::start(inbox).await?, record))
     }
 
-    pub(super) async fn until_acked(&self, record: &Record, messages: usize) -> Checked {
+    pub(crate) async fn until_acked(&self, record: &Record, messages: usize) -> Checked {
         let what = format!("{messages} acks");
         let acked = async || Ok(record.acks().len() >= messages);
         let all = self.queue.eventually(&what, acked).await;
@@ -45,7 +46,7 @@ impl<R: Rig> Fixture<R> {
     }
 
     /// Lets ordinary inboxes do what is left, until these messages are billed and the broker has nothing more.
-    pub(super) async fn finish(&self, ids: &[&str]) -> Checked {
+    pub(crate) async fn finish(&self, ids: &[&str]) -> Checked {
         let mut patience = Patience::new(self.queue.patience());
         loop {
             let (source, record) = self.recorded();
@@ -67,7 +68,7 @@ impl<R: Rig> Fixture<R> {
     }
 
     /// Ends a case that counts its acks. Under load a lease can run out, and then there are more deliveries than messages.
-    pub(super) async fn end_load(&self, ids: &[String]) -> Checked {
+    pub(crate) async fn end_load(&self, ids: &[String]) -> Checked {
         let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
         match self.queue.capabilities().lease {
             Some(_) => self.finish(&ids).await,
@@ -76,7 +77,7 @@ impl<R: Rig> Fixture<R> {
     }
 
     /// The broker has nothing left, and exactly these messages were billed, once each.
-    pub(super) async fn ensure_billed_once(
+    pub(crate) async fn ensure_billed_once(
         &self,
         ids: impl IntoIterator<Item: Into<String>>,
     ) -> Checked {
@@ -84,12 +85,12 @@ impl<R: Rig> Fixture<R> {
         self.ledger.ensure_billed_by("billing", ids).await
     }
 
-    pub(super) async fn publish(&self, ids: impl IntoIterator<Item: Into<String>>) -> Checked {
+    pub(crate) async fn publish(&self, ids: impl IntoIterator<Item: Into<String>>) -> Checked {
         self.queue.rig.publish(&orders(ids)).await
     }
 
     /// Waits until the latest delivery of each message is acked.
-    pub(super) async fn until_each_acked(
+    pub(crate) async fn until_each_acked(
         &self,
         record: &Record,
         ids: &[impl AsRef<str>],
@@ -105,21 +106,24 @@ impl<R: Rig> Fixture<R> {
         self.queue.eventually("acks of all", acked).await
     }
 
-    pub(super) async fn until_billed(&self, messages: usize) -> Checked {
+    pub(crate) async fn until_billed(&self, messages: usize) -> Checked {
         let messages = i64::try_from(messages)?;
         let what = format!("{messages} rows");
         let billed = async || Ok(self.ledger.rows().await? >= messages);
         self.queue.eventually(&what, billed).await
     }
 
-    pub(super) async fn until_entered(&self, id: &str) -> Checked {
+    pub(crate) async fn until_entered(&self, id: &str) -> Checked {
         let entered = async || Ok(self.probe.entered(id) > 0);
         self.queue
             .eventually(&format!("`{id}` in its handler"), entered)
             .await
     }
 
-    pub(super) async fn stop(&self, running: Running) -> Result<crate::ShutdownReport, BoxError> {
+    pub(crate) async fn stop(
+        &self,
+        running: Running,
+    ) -> Result<inbox_runtime::ShutdownReport, BoxError> {
         running.stop(self.queue.patience()).await
     }
 }

@@ -77,8 +77,8 @@ macro_rules! __conformance_cases {
     };
 }
 
-/// Makes one test of each [`Case`](crate::testing::conformance::Case), for a type that is a
-/// [`Rig`](crate::testing::conformance::Rig). One suite to a module.
+/// Makes one test of each [`Case`](crate::Case), for a type that is a
+/// [`Rig`](crate::Rig). One suite to a module.
 ///
 /// The cases that restart the broker, wait for a deadline or run many inboxes or messages are in a submodule `slow`,
 /// so `cargo test -- --skip slow::` leaves them out.
@@ -86,23 +86,22 @@ macro_rules! __conformance_cases {
 /// Besides them there are `which_cases_apply`, which says on the standard error which do not and why, and
 /// `consumer_process`, which other tests start in processes of their own.
 ///
-/// The example at [`conformance`](crate::testing::conformance) has one.
-#[doc(hidden)]
+/// See the [example](crate).
 #[macro_export]
-macro_rules! __conformance_suite {
+macro_rules! suite {
     ($rig:ty) => {
         $crate::__conformance_cases! { [$crate::__conformance_tests] $rig }
 
         /// Which cases there are, which of them do not apply, and why.
         #[test]
         fn which_cases_apply() {
-            $crate::testing::conformance::list_cases::<$rig>();
+            $crate::list_cases::<$rig>();
         }
 
         /// Started by others in a process of its own; by itself it does nothing.
         #[test]
         fn consumer_process() {
-            $crate::testing::conformance::consumer_process::<$rig>();
+            $crate::consumer_process::<$rig>();
         }
     };
 }
@@ -126,8 +125,8 @@ macro_rules! __conformance_tests {
         $(
             #[test]
             fn $name() {
-                $crate::testing::conformance::test::<SuiteRig>(
-                    $crate::testing::conformance::Case::$case,
+                $crate::test::<SuiteRig>(
+                    $crate::Case::$case,
                     SUITE_MODULE,
                 );
             }

@@ -5,22 +5,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-    IdFrom, IdSource, Reply, Settle, SettleError, SettleToken, Source, SourceError,
+use inbox_runtime::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
+    Settle, SettleError, SettleToken, Source, SourceError,
 };
+use inbox_runtime::brokers::IdSource;
+use inbox_runtime::handler::IdFrom;
 use tokio::sync::Notify;
 
 /// Loses the first ack of a message together with its assignment.
-pub(super) struct LosesAck<S> {
-    pub(super) source: S,
-    pub(super) message: &'static str,
-    pub(super) lost: Arc<Lost>,
+pub(crate) struct LosesAck<S> {
+    pub(crate) source: S,
+    pub(crate) message: &'static str,
+    pub(crate) lost: Arc<Lost>,
 }
 
 #[derive(Default)]
-pub(super) struct Lost {
-    pub(super) happened: AtomicBool,
+pub(crate) struct Lost {
+    pub(crate) happened: AtomicBool,
     disconnect: Notify,
 }
 
@@ -143,7 +145,7 @@ impl Settle for LosesAckSettle {
 }
 
 /// Hides the settle window from the runtime, which otherwise hands back in time.
-pub(super) struct HidesWindow<S>(pub(super) S);
+pub(crate) struct HidesWindow<S>(pub(crate) S);
 
 #[async_trait]
 impl<S: Source> Source for HidesWindow<S> {

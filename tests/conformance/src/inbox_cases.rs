@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use inbox_core::{Envelope, Peer};
+use inbox_runtime::Envelope;
+use inbox_runtime::adapter::Peer;
+use inbox_runtime::testing::Step;
 
-use super::ensure::{Checked, ensure, ensure_eq};
-use super::fixture::Fixture;
-use super::handlers::{
+use crate::ensure::{Checked, ensure, ensure_eq};
+use crate::fixture::Fixture;
+use crate::handlers::{
     BillBatch, Running, inbox, numbered, order, orders, with_notifications, without_handlers,
 };
-use super::queue::QUIET;
-use super::rig::{Rig, Setup};
-use crate::observe::Step;
-use crate::testing::recorded::Event;
+use crate::queue::QUIET;
+use crate::recorded::Event;
+use crate::rig::{Rig, Setup};
 
-pub(super) async fn ack_after_commit<R: Rig>() -> Checked {
+pub(crate) async fn ack_after_commit<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("m", 10);
     app.publish(&ids).await?;
@@ -41,7 +42,7 @@ pub(super) async fn ack_after_commit<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-pub(super) async fn retried<R: Rig>() -> Checked {
+pub(crate) async fn retried<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let mut ids = numbered("m", 20);
     ids.insert(0, "later-1".to_owned());
@@ -60,7 +61,7 @@ pub(super) async fn retried<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-pub(super) async fn poison<R: Rig>() -> Checked {
+pub(crate) async fn poison<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let good = numbered("m", 20);
     let mut messages = orders(&good);
@@ -86,7 +87,7 @@ pub(super) async fn poison<R: Rig>() -> Checked {
     app.ensure_billed_once(good).await
 }
 
-pub(super) async fn back_pressure<R: Rig>() -> Checked {
+pub(crate) async fn back_pressure<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("slow", 12);
     app.publish(&ids).await?;
@@ -109,7 +110,7 @@ pub(super) async fn back_pressure<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-pub(super) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
+pub(crate) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("slow", 8);
     app.publish(&ids).await?;
@@ -150,7 +151,7 @@ pub(super) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
     app.finish(&ids).await
 }
 
-pub(super) async fn fan_out<R: Rig>() -> Checked {
+pub(crate) async fn fan_out<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["m-1", "torn-2", "m-3", "later-4"];
     app.publish(ids).await?;
@@ -169,7 +170,7 @@ pub(super) async fn fan_out<R: Rig>() -> Checked {
     app.ledger.ensure_billed_by("notifications", ids).await
 }
 
-pub(super) async fn odd_ids<R: Rig>() -> Checked {
+pub(crate) async fn odd_ids<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let long = "x".repeat(255);
     let odd = [
@@ -221,7 +222,7 @@ pub(super) async fn odd_ids<R: Rig>() -> Checked {
     app.ensure_billed_once(odd).await
 }
 
-pub(super) async fn two_inboxes<R: Rig>() -> Checked {
+pub(crate) async fn two_inboxes<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("m", 200);
     let (one, first) = app.run().await?;
@@ -237,7 +238,7 @@ pub(super) async fn two_inboxes<R: Rig>() -> Checked {
     app.end_load(&ids).await
 }
 
-pub(super) async fn ten_thousand<R: Rig>() -> Checked {
+pub(crate) async fn ten_thousand<R: Rig>() -> Checked {
     const ALL: usize = 10_000;
     const DUPLICATES: usize = 3_000;
     let app = Fixture::<R>::new(Setup::Shared).await?;

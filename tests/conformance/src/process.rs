@@ -5,13 +5,12 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use inbox_core::BoxError;
+use inbox_runtime::BoxError;
+use inbox_runtime::testing::{Patience, Step};
 
-use super::handlers::{Probe, inbox};
-use super::ledger;
-use super::rig::Rig;
-use crate::observe::Step;
-use crate::testing::patience::Patience;
+use crate::handlers::{Probe, inbox};
+use crate::ledger;
+use crate::rig::Rig;
 
 /// The environment variable that turns the test program into a consumer.
 const TASK: &str = "INBOX_CONFORMANCE_CONSUMER";
@@ -23,14 +22,14 @@ const ENTRY: &str = "consumer_process";
 
 /// Killed on drop.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(crate) struct Process {
     child: Child,
     output: Option<BufReader<ChildStdout>>,
 }
 
 impl Process {
     /// Starts the test `consumer_process` of the module `entry` of this program.
-    pub(super) fn start(
+    pub(crate) fn start(
         entry: &str,
         address: &str,
         ledger: &Path,
@@ -56,7 +55,7 @@ impl Process {
     }
 
     /// Waits until it has come to its step, where it stays.
-    pub(super) async fn until_reached(mut self, patience: Duration) -> Result<Self, BoxError> {
+    pub(crate) async fn until_reached(mut self, patience: Duration) -> Result<Self, BoxError> {
         let output = self.output.take().ok_or("its output was read before")?;
         let reading = tokio::task::spawn_blocking(move || {
             let mut said = Vec::new();
@@ -85,12 +84,12 @@ impl Process {
     }
 
     /// As in the ledger's column `process`.
-    pub(super) fn id(&self) -> i64 {
+    pub(crate) fn id(&self) -> i64 {
         self.child.id().into()
     }
 
     /// Kills it (SIGKILL where there are signals): nothing of it runs after this.
-    pub(super) fn kill(&mut self) -> Result<(), BoxError> {
+    pub(crate) fn kill(&mut self) -> Result<(), BoxError> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -104,7 +103,7 @@ impl Drop for Process {
 }
 
 /// The child's main function. Returns at once in an ordinary test run.
-pub(super) fn consume<R: Rig>() -> Result<(), BoxError> {
+pub(crate) fn consume<R: Rig>() -> Result<(), BoxError> {
     let Ok(task) = std::env::var(TASK) else {
         return Ok(());
     };
@@ -133,7 +132,7 @@ pub(super) fn consume<R: Rig>() -> Result<(), BoxError> {
     })
 }
 
-pub(super) fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+pub(crate) fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

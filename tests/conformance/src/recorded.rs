@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-    IdFrom, IdSource, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
+use inbox_runtime::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
+    Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
-
-use crate::observe::Step;
+use inbox_runtime::brokers::IdSource;
+use inbox_runtime::handler::IdFrom;
+use inbox_runtime::testing::Step;
 
 /// What happened at a source, in order.
 #[derive(Debug, Clone)]
@@ -61,7 +62,7 @@ impl Record {
         self.lock().push(event);
     }
 
-    /// A hook for [`InboxBuilder::on_step`](crate::InboxBuilder::on_step) that writes the steps down among the other events.
+    /// A hook for [`InboxBuilder::on_step`](inbox_runtime::InboxBuilder::on_step) that writes the steps down among the other events.
     pub fn step_hook(&self) -> impl Fn(Step, &str) + Send + Sync + 'static {
         let record = self.clone();
         move |step, id| {
