@@ -87,7 +87,7 @@ async fn a_message_is_gone_once_it_is_acked() {
             log[0].queue.as_str(),
             log[0].message_id.as_deref(),
             log[0].delivery,
-            log[0].verdict,
+            log[0].disposition,
             log[0].effect,
         ),
         (1, QUEUE, Some("a"), 1, Disposition::Ack, Effect::Done)
@@ -119,7 +119,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
     assert_eq!(id(&next(&mut assignment).await), "c");
     let state = broker.queue_state(QUEUE);
     assert_eq!((state.ready, state.outstanding), (1, 2));
-    assert_eq!(state.most_outstanding, 2);
+    assert_eq!(state.max_outstanding, 2);
 }
 
 #[tokio::test(start_paused = true)]

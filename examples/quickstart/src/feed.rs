@@ -122,7 +122,9 @@ impl Troubles {
             .broker
             .settled()
             .iter()
-            .filter(|settled| settled.verdict == Disposition::Ack && settled.effect == Effect::Done)
+            .filter(|settled| {
+                settled.disposition == Disposition::Ack && settled.effect == Effect::Done
+            })
             // The last delivery of a copy, the one that is acked for good, carries their number.
             .map(|settled| u64::from(settled.delivery))
             .sum();

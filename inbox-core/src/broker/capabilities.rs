@@ -15,7 +15,7 @@ pub struct Capabilities {
     /// the runtime delays or parks the message instead. Every delay from zero to this one is kept: one that the broker can only
     /// grant in steps is rounded up by the adapter.
     pub max_delay: Option<Duration>,
-    /// Whether handing a delivery back uses up a counter that makes the broker drop or move the message.
+    /// Whether nacking a delivery uses up a counter that makes the broker drop or move the message.
     pub counts_nacks: bool,
     /// How long the broker waits for a settle before it takes the delivery away, whatever the adapter does; `None`: no
     /// limit is known, or the adapter extends it for as long as the delivery is unsettled (see [`lease`](Self::lease)). No
@@ -44,11 +44,11 @@ pub struct Capabilities {
     pub redelivery_setting: Option<&'static str>,
     /// The largest payload that the broker delivers, in bytes; `None`: it is not known. What the database cannot store
     /// can be neither parked nor kept as a dead letter.
-    pub largest_payload: Option<u64>,
+    pub max_payload: Option<u64>,
 }
 
 impl Capabilities {
-    /// A broker without delays, that counts what is handed back, and without a known time limit.
+    /// A broker without delays, that counts what is nacked, and without a known time limit.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -63,7 +63,7 @@ impl Capabilities {
             orders_by_key: false,
             redelivery_window: None,
             redelivery_setting: None,
-            largest_payload: None,
+            max_payload: None,
         }
     }
 
@@ -81,7 +81,7 @@ impl Capabilities {
         self
     }
 
-    /// Sets whether a hand-back is counted.
+    /// Sets whether a nack is counted.
     #[must_use]
     pub const fn counts_nacks(mut self, counts: bool) -> Self {
         self.counts_nacks = counts;
@@ -102,7 +102,7 @@ impl Capabilities {
         self
     }
 
-    /// Sets how long the broker waits for a sign of life.
+    /// Sets how long the broker waits for a heartbeat.
     #[must_use]
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
@@ -146,8 +146,8 @@ impl Capabilities {
 
     /// Sets the largest payload, in bytes.
     #[must_use]
-    pub const fn largest_payload(mut self, bytes: u64) -> Self {
-        self.largest_payload = Some(bytes);
+    pub const fn max_payload(mut self, bytes: u64) -> Self {
+        self.max_payload = Some(bytes);
         self
     }
 }
@@ -168,17 +168,17 @@ pub struct ConsumerLimits {
     pub max_timeout: Duration,
     /// The largest `max_attempts` of the handlers that listen to the source. The default counts as 5: after so many
     /// deliveries a message waits in the database.
-    pub most_attempts: u32,
+    pub max_attempts: u32,
 }
 
 impl ConsumerLimits {
-    /// The needs of handlers that run for up to `max_timeout`, up to `most_attempts` times.
+    /// The needs of handlers that run for up to `max_timeout`, up to `max_attempts` times.
     #[must_use]
-    pub const fn new(prefetch: NonZeroUsize, max_timeout: Duration, most_attempts: u32) -> Self {
+    pub const fn new(prefetch: NonZeroUsize, max_timeout: Duration, max_attempts: u32) -> Self {
         Self {
             prefetch,
             max_timeout,
-            most_attempts,
+            max_attempts,
         }
     }
 }

@@ -8,15 +8,15 @@ use crate::message::Response;
 /// |---|---|---|---|
 /// | no id | dead letter | refused | refused |
 /// | no handler, undecodable, rejected | dead letter | dead letter | refused |
-/// | the handler fails | counted, tried again | counted, handed back; parked once the delays are long | refused |
-/// | the handler asks for a later try | tried again then | parked | handed back |
+/// | the handler fails | counted, tried again | counted, nacked; parked once the delays are long | refused |
+/// | the handler asks for a later try | tried again then | parked | nacked |
 /// | an outage | waits | waits | waits while the client does |
 /// | nothing but refusals comes out | pauses | goes on | goes on |
-/// | a copy is in work | waits | waits, or is handed back | refused |
+/// | a copy is in work | waits | waits, or is nacked | refused |
 /// | another payload under a known id | duplicate | duplicate | refused |
 ///
-/// "Refused" is a hand-back with a [`Reply`] that says why. Nothing is written for it. A source whose peer waits can
-/// [delay](crate::Capabilities::max_delay) without limit, and does not count hand-backs.
+/// "Refused" is a nack with a [`Reply`] that says why. Nothing is written for it. A source whose peer waits can
+/// [delay](crate::Capabilities::max_delay) without limit, and does not count nacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {
@@ -28,7 +28,7 @@ pub enum Peer {
     Client,
 }
 
-/// What a peer that waits is told besides the verdict; see [`Settle::reply`](crate::Settle::reply).
+/// What a peer that waits is told besides the disposition; see [`Settle::reply`](crate::Settle::reply).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reply {

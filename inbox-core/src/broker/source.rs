@@ -29,11 +29,11 @@ use crate::message::IdSource;
 /// is over. A delivery that the client library has buffered and nobody took is left behind like any other.
 ///
 /// **"Not acked" is not "redelivered".** Many brokers deliver nothing again while a connection lives. So the runtime ends
-/// every delivery in an ack, in a hand-back, or keeps it and tries it again from memory. It hands back only
+/// every delivery in an ack, in a nack, or keeps it and tries it again from memory. It nacks only
 /// where the broker can delay ([`max_delay`](Capabilities::max_delay)), when a
-/// [`settle_window`](Capabilities::settle_window) is half over, and at a shutdown. Where hand-backs are counted against a
+/// [`settle_window`](Capabilities::settle_window) is half over, and at a shutdown. Where nacks are counted against a
 /// message ([`counts_nacks`](Capabilities::counts_nacks)), none is made for an outage or for a copy in flight
-/// elsewhere. A hand-back is never a rejection: the inbox keeps the dead letters, so the adapter never tells the broker to
+/// elsewhere. A nack is never a rejection: the inbox keeps the dead letters, so the adapter never tells the broker to
 /// drop or to move a message.
 ///
 /// **A broker's counter proves nothing about the handler.** It also grows when a connection drops. It and the flag
@@ -41,7 +41,7 @@ use crate::message::IdSource;
 /// process; they are never compared with `max_attempts`. A limit of the broker that such redeliveries can reach is among
 /// the problems of [`inspect`](Self::inspect).
 ///
-/// **Tokens belong to their assignment.** A token that is void, unknown or used settles nothing, neither here nor on the
+/// **Tokens belong to their assignment.** A token that is revoked, unknown or used settles nothing, neither here nor on the
 /// next assignment: a delivery tag, which starts again with each channel, cannot serve as a token. The numbers of an adapter are its
 /// own, for example from a counter of the process; a position in a log, which always means the same record, will do.
 ///
@@ -54,16 +54,16 @@ use crate::message::IdSource;
 /// partitions. A client library that fetches more keeps it to itself. A broker that expects polling is polled by the adapter
 /// while nothing is taken.
 ///
-/// **The adapter keeps what is in flight.** Where the broker wants signs of life ([`lease`](Capabilities::lease)) a task of
+/// **The adapter keeps what is in flight.** Where the broker wants heartbeats ([`lease`](Capabilities::lease)) a task of
 /// the adapter gives them, at a third of the lease or more often, while the token is unsettled and the assignment lives. They
 /// end with the assignment, so that the messages of a process that died come again.
 ///
 /// **Several consumers are one delivery.** The runtime runs them all and settles once when the last one is done. When one of
-/// them has parked or dead-lettered the message, the delivery is acked in the end and never handed back.
+/// them has parked or dead-lettered the message, the delivery is acked in the end and never nacked.
 ///
 /// **Order** is that of [`Envelope::key`](crate::Envelope::key), for a source that [says so](Capabilities::orders_by_key): messages with one key
 /// run one after another within the process. It ends with a failure: a message that waits for its next attempt lets
-/// the next one of its key pass, and a hand-back changes the order at most brokers. The adapter orders nothing by itself.
+/// the next one of its key pass, and a nack changes the order at most brokers. The adapter orders nothing by itself.
 ///
 /// **What a server writes itself is no message.** The adapter settles markers of deletions and transactions, and delivers
 /// none of them.
@@ -124,7 +124,7 @@ pub trait Source: Send + Sync + 'static {
 
 /// An open stream of deliveries together with the one way to settle them: a channel, a set of partitions.
 ///
-/// When it is gone, its tokens are void: they settle nothing anywhere else.
+/// When it is gone, its tokens are revoked: they settle nothing anywhere else.
 pub struct Assignment {
     /// Yields the deliveries.
     pub deliveries: Box<dyn Deliveries>,

@@ -102,12 +102,12 @@ impl Unpublished {
 }
 
 /// Refuses a payload that the broker is known not to take.
-pub(super) fn at_most(bytes: usize, most: usize, limit: &str) -> Result<(), Unpublished> {
-    if bytes <= most {
+pub(super) fn check_size(bytes: usize, max: usize, setting: &str) -> Result<(), Unpublished> {
+    if bytes <= max {
         return Ok(());
     }
     Err(Unpublished::Invalid(format!(
-        "it has {bytes} bytes, and {limit} is {most}; publish a reference to its content"
+        "it has {bytes} bytes, and {setting} is {max}; publish a reference to its content"
     )))
 }
 

@@ -114,7 +114,7 @@ impl SourceChecks {
     /// What the database cannot store can be neither parked nor kept.
     fn storing(&self, capabilities: &Capabilities) -> Option<String> {
         let storable = self.storable.as_ref()?;
-        let bytes = capabilities.largest_payload?;
+        let bytes = capabilities.max_payload?;
         (bytes > storable.bytes).then(|| {
             format!(
                 "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}): a larger one could \

@@ -13,7 +13,7 @@ use crate::handlers::{numbered, order, orders};
 use crate::queue::{Opened, QUIET, Queue, Taken};
 use crate::rig::{Rig, Setup};
 
-const AT_ONCE: Disposition = Disposition::Nack { delay: None };
+const NACK: Disposition = Disposition::Nack { delay: None };
 
 fn ids(taken: &[Taken]) -> Vec<&str> {
     taken.iter().map(|one| one.id.as_str()).collect()
@@ -177,9 +177,9 @@ pub(crate) async fn settled_once<R: Rig>() -> Checked {
     let number = one.delivery.token.number();
     first.ack(one).await?;
     // The type prevents a second settle. A forged one may get any answer, but must not settle another delivery.
-    for verdict in [Disposition::Ack, AT_ONCE] {
+    for disposition in [Disposition::Ack, NACK] {
         let _ = first
-            .settle(vec![(SettleToken::new(number), verdict)])
+            .settle(vec![(SettleToken::new(number), disposition)])
             .await?;
     }
     let unknown = taken.iter().map(|one| one.delivery.token.number()).max();
@@ -249,7 +249,7 @@ pub(crate) async fn stale_tokens<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(crate) async fn handed_back<R: Rig>() -> Checked {
+pub(crate) async fn nacked<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
     let mut first = queue.open(3).await?;
@@ -258,13 +258,13 @@ pub(crate) async fn handed_back<R: Rig>() -> Checked {
     let two = pick(&mut taken, "m-2")?;
     // In one call with an ack of what is behind them.
     let three = pick(&mut taken, "m-3")?;
-    let verdicts = vec![
-        (one.delivery.token, AT_ONCE),
+    let dispositions = vec![
+        (one.delivery.token, NACK),
         (three.delivery.token, Disposition::Ack),
-        (two.delivery.token, AT_ONCE),
+        (two.delivery.token, NACK),
     ];
     for (answer, what) in first
-        .settle(verdicts)
+        .settle(dispositions)
         .await?
         .into_iter()
         .zip(["m-1", "m-3", "m-2"])
@@ -285,10 +285,10 @@ pub(crate) async fn handed_back<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
-pub(crate) async fn handed_back_with_a_delay<R: Rig>() -> Checked {
+pub(crate) async fn nacked_with_delay<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
-    let longest = queue.capabilities().max_delay.unwrap_or_default();
-    let delay = longest.min(Duration::from_secs(2));
+    let max = queue.capabilities().max_delay.unwrap_or_default();
+    let delay = max.min(Duration::from_secs(2));
     queue.rig.publish(&orders(["m-1"])).await?;
     let mut opened = queue.open(2).await?;
     let one = opened.next().await?;
@@ -339,7 +339,7 @@ pub(crate) async fn counted<R: Rig>() -> Checked {
         if expected == 2 {
             opened.ack(one).await?;
         } else {
-            opened.settle_all([one], AT_ONCE).await?;
+            opened.settle_all([one], NACK).await?;
         }
     }
     queue.ensure_empty().await
@@ -371,7 +371,7 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
     let mut opened = queue.open(MESSAGES).await?;
     let all = numbered("m", MESSAGES);
     let mut missing: BTreeSet<String> = all.iter().cloned().collect();
-    let mut patience = Patience::new(queue.patience());
+    let mut deadline = Patience::new(queue.timeout());
     let messages = orders(all);
     let publishing = async {
         for some in messages.chunks(10) {
@@ -383,7 +383,7 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
         let mut waits = 0_u64;
         while !missing.is_empty() {
             ensure!(
-                patience.is_left(),
+                deadline.is_left(),
                 "{} of {MESSAGES} messages do not come, the first is {:?}: dropping `next` lost them",
                 missing.len(),
                 missing.first()

@@ -18,7 +18,7 @@ macro_rules! __conformance_cases {
                     "A second settle of a token, or a token that was never given out, settles nothing.";
                 StaleTokens tokens_of_an_ended_assignment_settle_nothing_in_the_next
                     "A token is void with its assignment.";
-                HandedBack what_is_handed_back_comes_again
+                Nacked what_is_handed_back_comes_again
                     "A hand-back never loses a message.";
                 Delayed what_is_handed_back_with_a_delay_comes_again_after_it
                     "A native delay is kept, and others pass meanwhile.";
@@ -42,9 +42,9 @@ macro_rules! __conformance_cases {
                     "What can never be handled is dead-lettered and acked; the others pass.";
                 BackPressure a_busy_inbox_takes_no_more_than_its_prefetch
                     "With slow handlers no more is taken than the builder says.";
-                Grace a_shutdown_with_grace_finishes_what_runs
+                GracefulShutdown a_shutdown_with_grace_finishes_what_runs
                     "What runs is finished and acked, the rest handed back at once.";
-                NoGrace a_shutdown_without_grace_loses_nothing
+                ImmediateShutdown a_shutdown_without_grace_loses_nothing
                     "What runs is rolled back and handed back with the rest.";
                 Cut acks_for_a_cut_connection_are_void
                     "The connection breaks while a handler runs; its ack is stale, the redelivery a duplicate.";

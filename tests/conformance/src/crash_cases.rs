@@ -94,8 +94,8 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
         inbox.run_until(std::future::pending()).await;
         Ok::<_, BoxError>(())
     });
-    let patience = Patience::new(app.queue.patience());
-    let waiting = patience.wait_for(reaching).await;
+    let deadline = Patience::new(app.queue.timeout());
+    let waiting = deadline.wait_for(reaching).await;
     let is_running = !running.is_finished();
     runtime.shutdown_background();
     drop(gone);
@@ -125,7 +125,7 @@ async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
         app.ledger.file(),
         Some(step),
     )?;
-    let mut process = process.until_reached(app.queue.patience()).await?;
+    let mut process = process.until_reached(app.queue.timeout()).await?;
     process.kill()?;
     ensure_eq!(
         app.ledger.rows_of("m-1").await?,
@@ -176,7 +176,7 @@ async fn publish_until_each_bills<R: Rig>(
     running: &[Process],
     wave: usize,
 ) -> Checked {
-    let mut patience = Patience::new(app.queue.patience());
+    let mut deadline = Patience::new(app.queue.timeout());
     loop {
         publish_wave(app, ids, wave).await?;
         app.until_billed(ids.len()).await?;
@@ -189,7 +189,7 @@ async fn publish_until_each_bills<R: Rig>(
             return Ok(());
         }
         ensure!(
-            patience.is_left(),
+            deadline.is_left(),
             "of {} processes {idle} have billed nothing, and {} messages are billed",
             running.len(),
             ids.len()

@@ -47,7 +47,7 @@ impl<R: Rig> Fixture<R> {
 
     /// Lets ordinary inboxes do what is left, until these messages are billed and the broker has nothing more.
     pub(crate) async fn finish(&self, ids: &[&str]) -> Checked {
-        let mut patience = Patience::new(self.queue.patience());
+        let mut deadline = Patience::new(self.queue.timeout());
         loop {
             let (source, record) = self.recorded();
             // A short window would refuse the start.
@@ -60,7 +60,7 @@ impl<R: Rig> Fixture<R> {
             self.queue.eventually("a verdict on each", each).await?;
             self.stop(running).await?;
             let is_done = R::lacks(Ability::Count).is_some() || self.queue.rig.left().await? == 0;
-            if is_done || !patience.is_left() {
+            if is_done || !deadline.is_left() {
                 break;
             }
         }
@@ -124,15 +124,15 @@ impl<R: Rig> Fixture<R> {
         &self,
         running: Running,
     ) -> Result<inbox_runtime::ShutdownReport, BoxError> {
-        running.stop(self.queue.patience()).await
+        running.stop(self.queue.timeout()).await
     }
 }
 
-/// Whether there is a verdict on every delivery.
+/// Whether there is a disposition on every delivery.
 fn is_all_settled(record: &Record) -> bool {
-    let verdicts = record.acks().len() + record.nacks();
+    let dispositions = record.acks().len() + record.nacks();
     let is_delivery = |event: &&Event| matches!(event, Event::Delivered { .. });
-    verdicts >= record.events().iter().filter(is_delivery).count()
+    dispositions >= record.events().iter().filter(is_delivery).count()
 }
 
 /// The last delivery of it was acked.
@@ -140,7 +140,7 @@ fn is_last_acked(events: &[Event], id: &str) -> bool {
     let last = |wanted: &dyn Fn(&Event) -> bool| events.iter().rposition(wanted);
     let delivered = last(&|event| matches!(event, Event::Delivered { id: of, .. } if of == id));
     let acked = last(
-        &|event| matches!(event, Event::Settled { id: of, verdict: Disposition::Ack, done: true, .. } if of == id),
+        &|event| matches!(event, Event::Settled { id: of, disposition: Disposition::Ack, done: true, .. } if of == id),
     );
     acked > delivered
 }

@@ -253,11 +253,11 @@ impl Running {
     }
 
     /// Stops it and waits for its end.
-    pub(crate) async fn stop(self, patience: Duration) -> Result<ShutdownReport, BoxError> {
+    pub(crate) async fn stop(self, timeout: Duration) -> Result<ShutdownReport, BoxError> {
         drop(self.stop);
-        match Patience::new(patience).wait_for(self.task).await {
+        match Patience::new(timeout).wait_for(self.task).await {
             Some(stopped) => Ok(stopped?),
-            None => Err(format!("the inbox did not stop within {patience:?}").into()),
+            None => Err(format!("the inbox did not stop within {timeout:?}").into()),
         }
     }
 }

@@ -44,8 +44,8 @@ impl<S: Source> Source for LosesAck<S> {
         self.source.problems()
     }
 
-    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        self.source.inspect(needs).await
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        self.source.inspect(limits).await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -115,20 +115,23 @@ struct LosesAckSettle {
 impl Settle for LosesAckSettle {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let number = self.token.get().copied();
         let is_it = |token: &SettleToken| Some(token.number()) == number;
-        if verdicts.iter().any(|(token, _)| is_it(token))
+        if dispositions.iter().any(|(token, _)| is_it(token))
             && !self.lost.happened.swap(true, Ordering::SeqCst)
         {
             self.is_gone.store(true, Ordering::SeqCst);
             self.lost.disconnect.notify_one();
         }
         if self.is_gone() {
-            return verdicts.iter().map(|_| Err(SettleError::Gone)).collect();
+            return dispositions
+                .iter()
+                .map(|_| Err(SettleError::Gone))
+                .collect();
         }
-        self.settle.settle(verdicts).await
+        self.settle.settle(dispositions).await
     }
 
     fn reply(&self, token: &SettleToken, reply: Reply) {
@@ -144,7 +147,7 @@ impl Settle for LosesAckSettle {
     }
 }
 
-/// Hides the settle window from the runtime, which otherwise hands back in time.
+/// Hides the settle window from the runtime, which otherwise nacks in time.
 pub(crate) struct HidesWindow<S>(pub(crate) S);
 
 #[async_trait]

@@ -103,20 +103,20 @@ pub(crate) async fn back_pressure<R: Rig>() -> Checked {
     app.until_acked(&record, ids.len()).await?;
     app.stop(running).await?;
     ensure!(
-        record.most_outstanding() <= 4,
+        record.max_outstanding() <= 4,
         "{} deliveries were unsettled at a time",
-        record.most_outstanding()
+        record.max_outstanding()
     );
     app.ensure_billed_once(ids).await
 }
 
-pub(crate) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
+pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("slow", 8);
     app.publish(&ids).await?;
     let (source, record) = app.recorded();
-    let grace = if with_grace {
-        R::PATIENCE
+    let grace = if is_graceful {
+        R::TIMEOUT
     } else {
         Duration::ZERO
     };
@@ -132,13 +132,13 @@ pub(crate) async fn shut_down<R: Rig>(with_grace: bool) -> Checked {
     app.queue
         .eventually("a second one in its handler", in_flight)
         .await?;
-    let stopping = tokio::spawn(running.stop(app.queue.patience()));
-    if with_grace {
+    let stopping = tokio::spawn(running.stop(app.queue.timeout()));
+    if is_graceful {
         tokio::time::sleep(Duration::from_millis(100)).await;
         app.probe.pass(1);
     }
     let stopped = stopping.await??;
-    let done = if with_grace { 2 } else { 1 };
+    let done = if is_graceful { 2 } else { 1 };
     ensure_eq!(stopped.cut_off, 2 - done, "handlers that were cut off");
     ensure_eq!(
         app.ledger.rows().await?,

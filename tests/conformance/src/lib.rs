@@ -87,8 +87,8 @@
 //!         Some(Delivery::new(envelope, SettleToken::new(number)))
 //!     }
 //!
-//!     fn end(&self, message: Envelope, verdict: Disposition) {
-//!         if verdict != Disposition::Ack {
+//!     fn end(&self, message: Envelope, disposition: Disposition) {
+//!         if disposition != Disposition::Ack {
 //!             self.broker.ready.lock().unwrap().push_front(message);
 //!         }
 //!         self.broker.unsettled.fetch_sub(1, Ordering::SeqCst);
@@ -129,13 +129,13 @@
 //!
 //! #[async_trait]
 //! impl Settle for Subscription {
-//!     async fn settle(&self, verdicts: Vec<(SettleToken, Disposition)>) -> Vec<Result<(), SettleError>> {
-//!         let settle = |(token, verdict): (SettleToken, Disposition)| {
+//!     async fn settle(&self, dispositions: Vec<(SettleToken, Disposition)>) -> Vec<Result<(), SettleError>> {
+//!         let settle = |(token, disposition): (SettleToken, Disposition)| {
 //!             let message = self.in_flight.lock().unwrap().remove(&token.number());
-//!             self.end(message.ok_or(SettleError::Gone)?, verdict);
+//!             self.end(message.ok_or(SettleError::Gone)?, disposition);
 //!             Ok(())
 //!         };
-//!         verdicts.into_iter().map(settle).collect()
+//!         dispositions.into_iter().map(settle).collect()
 //!     }
 //! }
 //!

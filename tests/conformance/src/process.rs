@@ -55,7 +55,7 @@ impl Process {
     }
 
     /// Waits until it has come to its step, where it stays.
-    pub(crate) async fn until_reached(mut self, patience: Duration) -> Result<Self, BoxError> {
+    pub(crate) async fn until_reached(mut self, timeout: Duration) -> Result<Self, BoxError> {
         let output = self.output.take().ok_or("its output was read before")?;
         let reading = tokio::task::spawn_blocking(move || {
             let mut said = Vec::new();
@@ -71,12 +71,12 @@ impl Process {
                  module that runs the suite?"
             ))
         });
-        match Patience::new(patience).wait_for(reading).await {
+        match Patience::new(timeout).wait_for(reading).await {
             Some(read) => read??,
             None => {
                 self.kill()?;
                 return Err(
-                    format!("the process did not come to its step within {patience:?}").into(),
+                    format!("the process did not come to its step within {timeout:?}").into(),
                 );
             }
         }

@@ -17,7 +17,7 @@ use inbox_runtime::testing::Patience;
 use crate::rig::{Ability, Rig, Setup};
 
 /// The polling interval.
-const PACE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The silence that counts as "nothing comes". On a slow machine it may miss a fault, but never invents one.
 pub(crate) const QUIET: Duration = Duration::from_millis(700);
@@ -29,8 +29,8 @@ pub(crate) struct Queue<R> {
 
 impl<R: Rig> Queue<R> {
     pub(crate) async fn new(setup: Setup) -> Result<Self, BoxError> {
-        let patience = Patience::new(R::PATIENCE.max(Duration::from_secs(60)));
-        let rig = patience.wait_for(R::fresh(setup)).await;
+        let deadline = Patience::new(R::TIMEOUT.max(Duration::from_secs(60)));
+        let rig = deadline.wait_for(R::fresh(setup)).await;
         let rig = rig.ok_or("the rig was not ready in time")?;
         Ok(Self { rig: rig? })
     }
@@ -40,32 +40,32 @@ impl<R: Rig> Queue<R> {
     }
 
     /// How long to wait for what an ended assignment left behind.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         let capabilities = self.capabilities();
         let left_behind = capabilities.lease.or(capabilities.settle_window);
         // No case waits out a window of half an hour.
-        let left_behind = left_behind.filter(|time| *time < 5 * R::PATIENCE);
-        R::PATIENCE + left_behind.unwrap_or_default()
+        let left_behind = left_behind.filter(|time| *time < 5 * R::TIMEOUT);
+        R::TIMEOUT + left_behind.unwrap_or_default()
     }
 
     /// Opens the queue; the broker may not be ready at once.
     pub(crate) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
         let source = self.rig.source();
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
-        let mut patience = Patience::new(R::PATIENCE);
+        let mut deadline = Patience::new(R::TIMEOUT);
         let Assignment { deliveries, settle } = loop {
-            let opening = Patience::new(R::PATIENCE).wait_for(source.open(prefetch));
+            let opening = Patience::new(R::TIMEOUT).wait_for(source.open(prefetch));
             match opening.await.ok_or("the source did not open in time")? {
                 Ok(assignment) => break assignment,
-                Err(error) if !patience.is_left() => return Err(error.into()),
-                Err(_) => tokio::time::sleep(PACE).await,
+                Err(error) if !deadline.is_left() => return Err(error.into()),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
         Ok(Opened {
             deliveries,
             settle,
             id_sources: source.id_sources(),
-            patience: self.patience(),
+            timeout: self.timeout(),
         })
     }
 
@@ -74,12 +74,12 @@ impl<R: Rig> Queue<R> {
         what: &str,
         mut holds: impl AsyncFnMut() -> Result<bool, BoxError>,
     ) -> Result<(), BoxError> {
-        let mut patience = Patience::new(self.patience());
+        let mut deadline = Patience::new(self.timeout());
         while !holds().await? {
-            if !patience.is_left() {
-                return Err(format!("not within {:?}: {what}", self.patience()).into());
+            if !deadline.is_left() {
+                return Err(format!("not within {:?}: {what}", self.timeout()).into());
             }
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -89,20 +89,20 @@ impl<R: Rig> Queue<R> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
         }
-        let mut patience = Patience::new(self.patience());
+        let mut deadline = Patience::new(self.timeout());
         loop {
             let left = self.rig.left().await?;
             if left == 0 {
                 return Ok(());
             }
-            if !patience.is_left() {
+            if !deadline.is_left() {
                 return Err(format!(
                     "the broker has {left} messages left after {:?}",
-                    self.patience()
+                    self.timeout()
                 )
                 .into());
             }
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -112,7 +112,7 @@ pub(crate) struct Opened {
     deliveries: Box<dyn Deliveries>,
     settle: Arc<dyn Settle>,
     id_sources: Vec<IdSource>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A delivery with the id of its message.
@@ -126,8 +126,8 @@ impl Opened {
     /// The next delivery, which has to come.
     pub(crate) async fn next(&mut self) -> Result<Taken, BoxError> {
         let next = self.deliveries.next();
-        let next = Patience::new(self.patience).wait_for(next).await;
-        let next = next.ok_or_else(|| format!("no delivery within {:?}", self.patience))?;
+        let next = Patience::new(self.timeout).wait_for(next).await;
+        let next = next.ok_or_else(|| format!("no delivery within {:?}", self.timeout))?;
         let delivery = next?.ok_or("the assignment ended instead of delivering")?;
         Ok(self.named(delivery))
     }
@@ -183,19 +183,19 @@ impl Opened {
 
     pub(crate) async fn stop(&mut self) -> Result<(), BoxError> {
         let stopping = self.deliveries.stop();
-        let stopped = Patience::new(self.patience).wait_for(stopping).await;
-        Ok(stopped.ok_or_else(|| format!("`stop` did not end within {:?}", self.patience))?)
+        let stopped = Patience::new(self.timeout).wait_for(stopping).await;
+        Ok(stopped.ok_or_else(|| format!("`stop` did not end within {:?}", self.timeout))?)
     }
 
     pub(crate) async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Result<Vec<Result<(), SettleError>>, BoxError> {
-        let asked = verdicts.len();
-        let settling = self.settle.settle(verdicts);
-        let answers = Patience::new(self.patience).wait_for(settling).await;
+        let asked = dispositions.len();
+        let settling = self.settle.settle(dispositions);
+        let answers = Patience::new(self.timeout).wait_for(settling).await;
         let answers =
-            answers.ok_or_else(|| format!("`settle` did not answer within {:?}", self.patience))?;
+            answers.ok_or_else(|| format!("`settle` did not answer within {:?}", self.timeout))?;
         if answers.len() != asked {
             return Err(format!("{} answers to {asked} verdicts", answers.len()).into());
         }
@@ -206,16 +206,16 @@ impl Opened {
     pub(crate) async fn settle_all(
         &self,
         deliveries: impl IntoIterator<Item = Taken>,
-        verdict: Disposition,
+        disposition: Disposition,
     ) -> Result<(), BoxError> {
         let mut ids = Vec::new();
-        let mut verdicts = Vec::new();
+        let mut dispositions = Vec::new();
         for taken in deliveries {
             ids.push(taken.id);
-            verdicts.push((taken.delivery.token, verdict));
+            dispositions.push((taken.delivery.token, disposition));
         }
-        for (id, answer) in ids.iter().zip(self.settle(verdicts).await?) {
-            answer.map_err(|error| format!("{verdict:?} of `{id}`: {error}"))?;
+        for (id, answer) in ids.iter().zip(self.settle(dispositions).await?) {
+            answer.map_err(|error| format!("{disposition:?} of `{id}`: {error}"))?;
         }
         Ok(())
     }

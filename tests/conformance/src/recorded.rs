@@ -40,8 +40,8 @@ pub enum Event {
     Settled {
         /// The message.
         id: String,
-        /// The requested verdict.
-        verdict: Disposition,
+        /// The requested disposition.
+        disposition: Disposition,
         /// When it was asked.
         at: Instant,
         /// Whether it succeeded.
@@ -117,7 +117,7 @@ impl Record {
             .filter_map(|event| match event {
                 Event::Settled {
                     id,
-                    verdict: Disposition::Ack,
+                    disposition: Disposition::Ack,
                     at,
                     done: true,
                 } => Some((id.clone(), *at)),
@@ -132,14 +132,14 @@ impl Record {
         self.lock()
             .iter()
             .filter(
-                |event| matches!(event, Event::Settled { verdict, .. } if *verdict != Disposition::Ack),
+                |event| matches!(event, Event::Settled { disposition, .. } if *disposition != Disposition::Ack),
             )
             .count()
     }
 
     /// The messages whose settle came too late for their assignment, in order.
     #[must_use]
-    pub fn void_settles(&self) -> Vec<String> {
+    pub fn failed_settles(&self) -> Vec<String> {
         self.lock()
             .iter()
             .filter_map(|event| match event {
@@ -153,18 +153,18 @@ impl Record {
 
     /// The most deliveries that were unsettled at a time since the source was opened last.
     #[must_use]
-    pub fn most_outstanding(&self) -> usize {
-        let (mut now, mut most) = (0_usize, 0);
+    pub fn max_outstanding(&self) -> usize {
+        let (mut now, mut limit) = (0_usize, 0);
         for event in self.lock().iter() {
             match event {
-                Event::Opened(_) => (now, most) = (0, 0),
+                Event::Opened(_) => (now, limit) = (0, 0),
                 Event::Delivered { .. } => now += 1,
                 Event::Settling(deliveries) => now = now.saturating_sub(deliveries.len()),
                 Event::Reached { .. } | Event::Settled { .. } => {}
             }
-            most = most.max(now);
+            limit = limit.max(now);
         }
-        most
+        limit
     }
 }
 
@@ -210,9 +210,9 @@ impl<S: Source> Source for Recorded<S> {
         self.source.problems()
     }
 
-    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let learned = self.source.inspect(needs).await;
-        learned.inspect_err(|_| self.record.add(Event::Opened(false)))
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let broker_info = self.source.inspect(limits).await;
+        broker_info.inspect_err(|_| self.record.add(Event::Opened(false)))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -282,25 +282,25 @@ struct RecordedSettle {
 impl Settle for RecordedSettle {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let asked: Vec<_> = {
             let names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-            verdicts
+            dispositions
                 .iter()
-                .map(|(token, verdict)| {
+                .map(|(token, disposition)| {
                     let id = names.get(&token.number()).cloned().unwrap_or_default();
-                    (id, *verdict, Instant::now())
+                    (id, *disposition, Instant::now())
                 })
                 .collect()
         };
         let ids = asked.iter().map(|(id, ..)| id.clone()).collect();
         self.record.add(Event::Settling(ids));
-        let answers = self.settle.settle(verdicts).await;
-        for ((id, verdict, at), answer) in asked.into_iter().zip(&answers) {
+        let answers = self.settle.settle(dispositions).await;
+        for ((id, disposition, at), answer) in asked.into_iter().zip(&answers) {
             self.record.add(Event::Settled {
                 id,
-                verdict,
+                disposition,
                 at,
                 done: answer.is_ok(),
             });

@@ -19,7 +19,7 @@ pub trait Rig: Sized + Send + Sync + 'static {
     type Source: Source;
 
     /// How long a case waits for something that has to happen.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Why this rig lacks `ability`, as a sentence for the report; `None` if it has it.
     fn lacks(ability: Ability) -> Option<&'static str>;

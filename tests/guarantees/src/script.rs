@@ -291,7 +291,7 @@ impl Stage {
         of_it
             .map(|settled| {
                 assert_eq!(settled.effect, Effect::Done, "{settled:?}");
-                settled.verdict
+                settled.disposition
             })
             .collect()
     }

@@ -54,7 +54,7 @@ pub async fn all_acked(broker: &MemoryBroker) {
         let settled = broker.settled();
         let now = settled
             .iter()
-            .filter(|one| one.verdict == Disposition::Ack)
+            .filter(|one| one.disposition == Disposition::Ack)
             .count();
         assert!(now > acks, "the broker did not become idle");
         acks = now;

@@ -1,4 +1,4 @@
-//! Delivers ticks as they become due, and again when they are handed back.
+//! Delivers ticks as they become due, and again when they are nacked.
 
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroUsize;
@@ -48,7 +48,7 @@ struct Settler {
 struct Unacked {
     /// By the number of the token.
     delivered: HashMap<u64, Timestamp>,
-    handed_back: BTreeSet<Timestamp>,
+    nacked: BTreeSet<Timestamp>,
 }
 
 impl Ticker {
@@ -57,7 +57,7 @@ impl Ticker {
         if unacked.delivered.len() >= self.prefetch.get() {
             return None;
         }
-        let again = unacked.handed_back.pop_first();
+        let again = unacked.nacked.pop_first();
         let at = again.or_else(|| self.cursor.take(now))?;
         let token = next_token();
         unacked.delivered.insert(token.number(), at);
@@ -97,20 +97,20 @@ impl Deliveries for Ticker {
 impl Settle for Settler {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let mut unacked = lock(&self.unacked);
-        let settle = |(token, verdict): (SettleToken, Disposition)| {
+        let settle = |(token, disposition): (SettleToken, Disposition)| {
             let at = unacked
                 .delivered
                 .remove(&token.number())
                 .ok_or(SettleError::Gone)?;
-            if verdict != Disposition::Ack {
-                unacked.handed_back.insert(at);
+            if disposition != Disposition::Ack {
+                unacked.nacked.insert(at);
             }
             Ok(())
         };
-        let answers = verdicts.into_iter().map(settle).collect();
+        let answers = dispositions.into_iter().map(settle).collect();
         self.settled.notify_one();
         answers
     }
@@ -137,7 +137,7 @@ mod tests {
             settle,
         } = open(cursor, NonZeroUsize::MIN, opened_at);
         let mut delivery = deliveries.next().await.unwrap().unwrap();
-        for (id, is_redelivered, verdict) in [
+        for (id, is_redelivered, disposition) in [
             ("settle@1970-01-01T01:00Z", true, Disposition::Ack),
             ("settle@1970-01-01T02:00Z", false, NACK),
             ("settle@1970-01-01T02:00Z", true, Disposition::Ack),
@@ -147,7 +147,7 @@ mod tests {
             assert_eq!(delivery.redelivered, is_redelivered, "{id}");
             let mut next = deliveries.next();
             assert!((&mut next).now_or_never().is_none(), "beyond the prefetch");
-            assert!(settle.settle(vec![(delivery.token, verdict)]).await[0].is_ok());
+            assert!(settle.settle(vec![(delivery.token, disposition)]).await[0].is_ok());
             delivery = next.now_or_never().expect("woken").unwrap().unwrap();
         }
     }

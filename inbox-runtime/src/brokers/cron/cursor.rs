@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use super::schedule::Schedule;
 
 /// Timers stand still while a machine sleeps, and do not follow a clock that is set.
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
+const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// A place in a schedule.
 pub(super) struct Cursor {
@@ -66,7 +66,7 @@ impl Cursor {
         let left = self
             .next
             .and_then(|next| now.duration_until(next).try_into().ok());
-        left.unwrap_or(LONGEST_WAIT).min(LONGEST_WAIT)
+        left.unwrap_or(MAX_WAIT).min(MAX_WAIT)
     }
 
     /// The ticks up to here are too old.
@@ -108,7 +108,7 @@ mod tests {
             let expected: Vec<_> = expected.iter().map(|time| at(time)).collect();
             assert_eq!(taken, expected, "{what}");
         }
-        assert_eq!(cursor.wait(at("07:30")), LONGEST_WAIT);
+        assert_eq!(cursor.wait(at("07:30")), MAX_WAIT);
         assert_eq!(cursor.wait(at("07:59:59.8")), Duration::from_millis(200));
     }
 }

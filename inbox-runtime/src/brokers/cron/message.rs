@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 /// The most bytes of a schedule's name that leave room for the time in an id.
-pub(super) const LONGEST_NAME: usize = MAX_ID_BYTES - "@2026-12-24T02:00:30Z".len();
+pub(super) const MAX_NAME_BYTES: usize = MAX_ID_BYTES - "@2026-12-24T02:00:30Z".len();
 
 /// The message of a [`Cron`](crate::brokers::Cron) source.
 ///

@@ -9,10 +9,10 @@ use jiff::Timestamp;
 
 use super::assignment;
 use super::cursor::Cursor;
-use super::message::LONGEST_NAME;
+use super::message::MAX_NAME_BYTES;
 use super::schedule::Schedule;
 
-const SHORTEST_CATCH_UP: Duration = Duration::from_secs(1);
+const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
 /// A source whose messages are the [ticks](crate::brokers::Tick) of a cron expression.
 ///
@@ -112,14 +112,15 @@ impl Source for Cron {
     fn problems(&self) -> Vec<String> {
         let Self { name, catch_up, .. } = self;
         let mut problems = self.schedule().err().unwrap_or_default();
-        if name.trim().is_empty() || name.len() > LONGEST_NAME || name.contains(char::is_control) {
+        if name.trim().is_empty() || name.len() > MAX_NAME_BYTES || name.contains(char::is_control)
+        {
             problems.push(format!(
-                "the name {name:?} cannot begin the id of a tick; give 1 to {LONGEST_NAME} bytes of printable text"
+                "the name {name:?} cannot begin the id of a tick; give 1 to {MAX_NAME_BYTES} bytes of printable text"
             ));
         }
-        if *catch_up < SHORTEST_CATCH_UP {
+        if *catch_up < MIN_CATCH_UP {
             problems.push(format!(
-                "catch_up({catch_up:?}) would skip a tick that is only a moment late; give at least {SHORTEST_CATCH_UP:?}"
+                "catch_up({catch_up:?}) would skip a tick that is only a moment late; give at least {MIN_CATCH_UP:?}"
             ));
         }
         problems

@@ -65,16 +65,16 @@ impl Drop for Session {
 
 #[async_trait]
 impl Settle for Session {
-    /// Records the verdicts. The poller commits them, even if this future is dropped.
+    /// Records the dispositions. The poller commits them, even if this future is dropped.
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let (mut settled, is_stopping): (Vec<_>, _) = {
             let mut state = self.shared.lock();
-            let settled = verdicts
+            let settled = dispositions
                 .iter()
-                .map(|(token, verdict)| state.settle(token, *verdict));
+                .map(|(token, disposition)| state.settle(token, *disposition));
             (settled.collect(), state.is_stopping)
         };
         self.shared.wake_poller();
@@ -83,8 +83,8 @@ impl Settle for Session {
             self.flush(|state| settled.iter().flatten().all(|at| state.is_settled(*at)))
                 .await;
             let state = self.shared.lock();
-            for (location, (_, verdict)) in settled.iter_mut().zip(&verdicts) {
-                location.take_if(|at| *verdict == Disposition::Ack && !state.is_settled(*at));
+            for (location, (_, disposition)) in settled.iter_mut().zip(&dispositions) {
+                location.take_if(|at| *disposition == Disposition::Ack && !state.is_settled(*at));
             }
         }
         settled

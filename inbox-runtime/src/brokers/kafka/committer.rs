@@ -61,7 +61,7 @@ impl Committer {
     }
 
     /// Lets the next commit go without a pause.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn skip_delay(&mut self) {
         self.not_before = Instant::now();
     }
 

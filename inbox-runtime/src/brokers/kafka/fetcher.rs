@@ -133,10 +133,10 @@ impl Fetcher {
         }
     }
 
-    /// Kafka has no redelivery, so a hand-back is a seek.
+    /// Kafka has no redelivery, so a nack is a seek.
     pub(super) fn rewind(&mut self, member: &Member) {
-        let handed_back = member.shared.lock().take_handed_back();
-        for (window, offset) in handed_back {
+        let nacked = member.shared.lock().take_nacked();
+        for (window, offset) in nacked {
             if let Some(partition) = self.partitions.iter_mut().find(|one| one.window == window) {
                 partition.seek(member, offset);
             }

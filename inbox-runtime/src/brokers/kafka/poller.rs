@@ -157,7 +157,7 @@ impl Poller {
             settle_by,
             commit_by: settle_by + LAST_COMMIT_TIMEOUT.min(timeout),
         });
-        self.committer.hurry();
+        self.committer.skip_delay();
     }
 
     fn on_lost(&mut self, partitions: &TopicPartitionList) {

@@ -15,10 +15,10 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 use super::broker::{Kafka, Settings, is_on, refused};
 use super::context::Context;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, at_most, connected_within};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within};
 
 /// No client is replaced sooner, or an outage would make one for each message that waits.
-const SHORTEST_LIFE: Duration = Duration::from_secs(2);
+const MIN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// librdkafka's default.
 const MESSAGE_MAX_BYTES: usize = 1_000_000;
@@ -58,7 +58,7 @@ struct Producer {
 
 impl Producer {
     fn is_spent(&self) -> bool {
-        self.is_stale.load(Ordering::Relaxed) && self.made.elapsed() >= SHORTEST_LIFE
+        self.is_stale.load(Ordering::Relaxed) && self.made.elapsed() >= MIN_LIFETIME
     }
 }
 
@@ -162,13 +162,13 @@ impl KafkaPublisher {
     }
 
     fn checked_headers(&self, envelope: &Envelope) -> Result<OwnedHeaders, Unpublished> {
-        let most = self
+        let max = self
             .setting(&["message.max.bytes"])
             .and_then(|(_, bytes)| bytes.parse().ok());
         let limit = "the publisher's `message.max.bytes`";
-        at_most(
+        check_size(
             envelope.payload.len(),
-            most.unwrap_or(MESSAGE_MAX_BYTES),
+            max.unwrap_or(MESSAGE_MAX_BYTES),
             limit,
         )?;
         message::headers(envelope).map_err(Unpublished::Invalid)

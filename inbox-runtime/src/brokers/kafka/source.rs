@@ -17,13 +17,13 @@ use super::message::{ID, OrderedBy, TYPE};
 use super::{assignment, topic};
 use crate::brokers::common::{id_options, sole_reader};
 
-const LONGEST_TOPIC: usize = 249;
+const MAX_TOPIC_BYTES: usize = 249;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The smallest `max.poll.interval.ms`, in milliseconds: the client is polled at least four times a second, and a
 /// revoked partition gets half of the interval to finish what is in flight.
-const SHORTEST_POLL_INTERVAL: u64 = 5_000;
+const MIN_POLL_INTERVAL: u64 = 5_000;
 
 const DEFAULTS: [(&str, &str); 8] = [
     ("enable.auto.commit", "false"),
@@ -105,7 +105,7 @@ pub struct KafkaSource {
     ordered_by: OrderedBy,
     skips_null_bodies: bool,
     revoke_timeout: Duration,
-    largest_payload: Option<u64>,
+    max_payload: Option<u64>,
     redelivery_window: Option<Duration>,
     fencing: Fencing,
 }
@@ -131,7 +131,7 @@ impl Kafka {
             ordered_by: OrderedBy::Key,
             skips_null_bodies: false,
             revoke_timeout: REVOKE_TIMEOUT,
-            largest_payload: None,
+            max_payload: None,
             redelivery_window: None,
             fencing: Fencing::default(),
         }
@@ -203,8 +203,8 @@ impl KafkaSource {
     /// The largest payload in bytes; by default the topic's `max.message.bytes`. The inbox refuses to start if the
     /// database could not store such a message.
     #[must_use]
-    pub const fn largest_payload(mut self, bytes: u64) -> Self {
-        self.largest_payload = Some(bytes);
+    pub const fn max_payload(mut self, bytes: u64) -> Self {
+        self.max_payload = Some(bytes);
         self
     }
 
@@ -269,11 +269,11 @@ impl KafkaSource {
         if let Some((name, value)) = self.setting(&["max.poll.interval.ms"])
             && value
                 .parse::<u64>()
-                .is_ok_and(|interval| interval < SHORTEST_POLL_INTERVAL)
+                .is_ok_and(|interval| interval < MIN_POLL_INTERVAL)
         {
             problems.push(format!(
                 "the Kafka setting `{name}` is {value}, and half of it is what a revoked partition has to finish its \
-                 work: set {SHORTEST_POLL_INTERVAL} at least"
+                 work: set {MIN_POLL_INTERVAL} at least"
             ));
         }
         problems
@@ -291,7 +291,7 @@ impl Source for KafkaSource {
             .counts_nacks(false)
             .acks_in_order(true)
             .orders_by_key(true);
-        capabilities.largest_payload = self.largest_payload;
+        capabilities.max_payload = self.max_payload;
         capabilities.redelivery_window = self.redelivery_window;
         capabilities
     }
@@ -326,9 +326,9 @@ Reservation::new(cluster, description)
         }
         for topic in &self.topics {
             let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            if topic.is_empty() || topic.len() > LONGEST_TOPIC || !topic.chars().all(is_legal) {
+            if topic.is_empty() || topic.len() > MAX_TOPIC_BYTES || !topic.chars().all(is_legal) {
                 problems.push(format!(
-                    "`{topic}` is no name of a Kafka topic (1 to {LONGEST_TOPIC} letters, digits, `.`, `_` and `-`): \
+                    "`{topic}` is no name of a Kafka topic (1 to {MAX_TOPIC_BYTES} letters, digits, `.`, `_` and `-`): \
                      correct it in `Kafka::topic`"
                 ));
             }
@@ -365,7 +365,7 @@ Reservation::new(cluster, description)
     /// The retention and the largest message of the topics.
     async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
-        if self.redelivery_window.is_some() && self.largest_payload.is_some() {
+        if self.redelivery_window.is_some() && self.max_payload.is_some() {
             return Ok(BrokerInfo::new(capabilities));
         }
 
@@ -376,8 +376,8 @@ Reservation::new(cluster, description)
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
         }
-        if self.largest_payload.is_none() {
-            capabilities.largest_payload = topics.largest_payload;
+        if self.max_payload.is_none() {
+            capabilities.max_payload = topics.max_payload;
         }
         Ok(BrokerInfo::new(capabilities).warnings(topics.warnings))
     }

@@ -173,10 +173,14 @@ impl State {
             .push_back(Delivery::new(envelope, token).redelivered(redelivered));
     }
 
-    /// `None` if the token is void.
-    pub(super) fn settle(&mut self, token: &SettleToken, verdict: Disposition) -> Option<Location> {
+    /// `None` if the token is revoked.
+    pub(super) fn settle(
+        &mut self,
+        token: &SettleToken,
+        disposition: Disposition,
+    ) -> Option<Location> {
         let (id, offset) = self.unsettled.remove(&token.number())?;
-        self.windows.get_mut(&id)?.settle(offset, verdict);
+        self.windows.get_mut(&id)?.settle(offset, disposition);
         Some((id, offset))
     }
 
@@ -192,13 +196,13 @@ impl State {
     }
 
     /// From where partitions have to be read again.
-    pub(super) fn take_handed_back(&mut self) -> Vec<Location> {
+    pub(super) fn take_nacked(&mut self) -> Vec<Location> {
         if self.is_stopping {
             return Vec::new();
         }
         self.windows
             .iter_mut()
-            .filter_map(|(id, window)| Some((*id, window.take_handed_back()?)))
+            .filter_map(|(id, window)| Some((*id, window.take_nacked()?)))
             .collect()
     }
 

@@ -12,13 +12,13 @@ use rdkafka::error::RDKafkaErrorCode;
 use super::broker::{refused, unreachable};
 
 /// Shorter than start-up waits, so that the cause of a time-out can still be reported.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Topics {
     /// For how long a record can be read again.
     pub(super) retention: Option<Duration>,
-    pub(super) largest_payload: Option<u64>,
+    pub(super) max_payload: Option<u64>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn describe(
             .iter()
             .map(|name| ResourceSpecifier::Topic(name))
             .collect();
-        let options = AdminOptions::new().request_timeout(Some(ANSWER_TIMEOUT));
+        let options = AdminOptions::new().request_timeout(Some(RESPONSE_TIMEOUT));
         let answers = runtime
             .block_on(client.describe_configs(&topics, &options))
             .map_err(|error| match config.create::<BaseConsumer>() {
@@ -94,8 +94,8 @@ impl Topics {
             time("retention.ms").map(|retention| retention.saturating_add(segment))
         };
         self.retention = self.retention.max(retention);
-        let largest = value("max.message.bytes").and_then(|bytes| bytes.parse().ok());
-        self.largest_payload = self.largest_payload.max(largest);
+        let max_bytes = value("max.message.bytes").and_then(|bytes| bytes.parse().ok());
+        self.max_payload = self.max_payload.max(max_bytes);
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         );
         topics.add("c", Err(RDKafkaErrorCode::TopicAuthorizationFailed));
         assert_eq!(topics.retention, Some(Duration::from_secs(69)));
-        assert_eq!(topics.largest_payload, Some(7));
+        assert_eq!(topics.max_payload, Some(7));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use inbox_core::Disposition;
 
 /// The most records from the first one that is not done. They take memory, and all come again after a crash.
-const LONGEST: i64 = 10_000;
+const MAX_RECORDS: i64 = 10_000;
 
 /// What is committed for a partition: the offset, and `started` in its metadata.
 ///
@@ -70,7 +70,7 @@ pub(super) struct Window {
     /// A record that waits for a checkpoint to cover it.
     blocked: Option<i64>,
     in_flight: usize,
-    is_handed_back: bool,
+    is_nacked: bool,
     /// It is being revoked: nothing of it is delivered any more.
     pub(super) is_revoked: bool,
 }
@@ -78,7 +78,7 @@ pub(super) struct Window {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Status {
     InFlight,
-    HandedBack,
+    Nacked,
     Done,
 }
 
@@ -87,7 +87,7 @@ enum Status {
 pub(super) enum Taken {
     /// To be delivered; `in_doubt`: it may have been in flight when an earlier assignment ended.
     New { in_doubt: bool },
-    /// To be delivered once more, because it was handed back.
+    /// To be delivered once more, because it was nacked.
     Again,
     /// In flight or done: not delivered again.
     Known,
@@ -115,7 +115,7 @@ impl Window {
             sent_at: None,
             blocked: None,
             in_flight: 0,
-            is_handed_back: false,
+            is_nacked: false,
             is_revoked: false,
         }
     }
@@ -133,7 +133,8 @@ impl Window {
     /// Whether the window has room for this record and a checkpoint covers it. If only that is missing, the next one will.
     pub(super) fn may_start(&mut self, offset: i64) -> bool {
         self.first.get_or_insert(offset);
-        if self.records.len() as i64 >= LONGEST.max(self.prefetch) && self.next <= Some(offset) {
+        if self.records.len() as i64 >= MAX_RECORDS.max(self.prefetch) && self.next <= Some(offset)
+        {
             // What the window waits for may be gone from the log.
             self.read_to(offset);
             return false;
@@ -158,7 +159,7 @@ impl Window {
             };
         }
         match self.status(offset) {
-            Some(status @ Status::HandedBack) => {
+            Some(status @ Status::Nacked) => {
                 *status = Status::InFlight;
                 self.in_flight += 1;
                 Taken::Again
@@ -167,15 +168,15 @@ impl Window {
         }
     }
 
-    pub(super) fn settle(&mut self, offset: i64, verdict: Disposition) {
+    pub(super) fn settle(&mut self, offset: i64, disposition: Disposition) {
         let Some(status @ Status::InFlight) = self.status(offset) else {
             return;
         };
-        match verdict {
+        match disposition {
             Disposition::Ack => *status = Status::Done,
             _ => {
-                *status = Status::HandedBack;
-                self.is_handed_back = true;
+                *status = Status::Nacked;
+                self.is_nacked = true;
             }
         }
         self.in_flight -= 1;
@@ -198,7 +199,7 @@ impl Window {
         }
         // Handed-back records in the gap were removed by retention or compaction, and will not come again.
         for (missed, status) in &mut self.records {
-            if (cursor..offset).contains(missed) && *status == Status::HandedBack {
+            if (cursor..offset).contains(missed) && *status == Status::Nacked {
                 *status = Status::Done;
             }
         }
@@ -297,14 +298,14 @@ impl Window {
             || self.done <= Some(offset)
     }
 
-    /// The offset to seek to, if a record was handed back since the last call.
-    pub(super) fn take_handed_back(&mut self) -> Option<i64> {
-        if !std::mem::take(&mut self.is_handed_back) {
+    /// The offset to seek to, if a record was nacked since the last call.
+    pub(super) fn take_nacked(&mut self) -> Option<i64> {
+        if !std::mem::take(&mut self.is_nacked) {
             return None;
         }
         self.records
             .iter()
-            .find(|(_, status)| *status == Status::HandedBack)
+            .find(|(_, status)| *status == Status::Nacked)
             .map(|(offset, _)| *offset)
     }
 }

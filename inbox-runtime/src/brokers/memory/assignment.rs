@@ -77,12 +77,12 @@ impl Deliveries for MemoryDeliveries {
 impl Settle for Session {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let Self { broker, queue, id } = self;
         let mut state = broker.lock();
-        let mut answers = Vec::with_capacity(verdicts.len());
-        for (token, verdict) in verdicts {
+        let mut answers = Vec::with_capacity(dispositions.len());
+        for (token, disposition) in dispositions {
             state.settles += 1;
             let mut entry = Settled {
                 sequence: state.settles,
@@ -91,12 +91,12 @@ impl Settle for Session {
                 message_id: None,
                 copy: 0,
                 delivery: 0,
-                verdict,
+                disposition,
                 effect: Effect::Gone,
             };
             state
                 .queue(queue)
-                .settle(*id, token.number(), verdict, &mut entry);
+                .settle(*id, token.number(), disposition, &mut entry);
             answers.push(match entry.effect {
                 Effect::Done | Effect::AckLost | Effect::Dropped => Ok(()),
                 Effect::Gone => Err(SettleError::Gone),

@@ -136,7 +136,7 @@ impl MemoryBroker {
     }
 
     /// Breaks the connection of every open assignment of a queue: its next delivery is an error, its tokens
-    /// are void, and what it had not settled comes again.
+    /// are revoked, and what it had not settled comes again.
     pub fn disconnect(&self, queue: &str) {
         self.change(queue, |queue| queue.disconnect_all("the connection broke"));
     }

@@ -18,8 +18,8 @@ pub struct Settled {
     pub copy: u64,
     /// Which delivery of this copy, from 1; 0 where it is no longer known.
     pub delivery: u32,
-    /// The requested verdict.
-    pub verdict: Disposition,
+    /// The requested disposition.
+    pub disposition: Disposition,
     /// Its result.
     pub effect: Effect,
 }
@@ -28,13 +28,13 @@ pub struct Settled {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Effect {
-    /// The verdict was applied.
+    /// The disposition was applied.
     Done,
     /// The ack was lost as requested; the message comes again.
     AckLost,
     /// The delivery had been taken away before: the assignment was lost or the time was over.
     Gone,
-    /// The hand-back used up the limit of deliveries; the message was dropped.
+    /// The nack used up the limit of deliveries; the message was dropped.
     Dropped,
     /// The delivery was settled before: a bug in the caller.
     Twice,

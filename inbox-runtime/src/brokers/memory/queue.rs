@@ -18,7 +18,7 @@ pub(super) struct Queue {
     pub(super) failing_opens: u32,
     pub(super) delivery_limit: Option<u32>,
     pub(super) dropped: Vec<Envelope>,
-    most_outstanding: usize,
+    max_outstanding: usize,
     opened: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct QueueState {
     /// Deliveries that are not settled.
     pub outstanding: usize,
     /// The most deliveries that one assignment ever had unsettled at a time; never above its prefetch.
-    pub most_outstanding: usize,
+    pub max_outstanding: usize,
     /// How many assignments were opened.
     pub opened: u64,
 }
@@ -141,7 +141,7 @@ impl Queue {
             ready: self.ready.len(),
             delayed: self.delayed.len(),
             outstanding: self.outstanding(),
-            most_outstanding: self.most_outstanding,
+            max_outstanding: self.max_outstanding,
             opened: self.opened,
         }
     }
@@ -270,7 +270,7 @@ impl Queue {
             subscription
                 .outstanding
                 .insert(subscription.issued, Outstanding { message, due });
-            self.most_outstanding = self.most_outstanding.max(subscription.outstanding.len());
+            self.max_outstanding = self.max_outstanding.max(subscription.outstanding.len());
             return Next::Delivery(Box::new(delivery));
         }
         Next::Nothing(self.next_due())
@@ -291,7 +291,7 @@ impl Queue {
         &mut self,
         id: u32,
         number: u64,
-        verdict: Disposition,
+        disposition: Disposition,
         entry: &mut Settled,
     ) {
         let now = Instant::now();
@@ -319,10 +319,10 @@ impl Queue {
         entry.message_id.clone_from(&message.envelope.id);
         entry.copy = message.copy;
         entry.delivery = message.deliveries;
-        entry.effect = match verdict {
+        entry.effect = match disposition {
             Disposition::Nack { delay } => match (delay, max_delay) {
-                (Some(delay), Some(longest)) if !delay.is_zero() => {
-                    self.delay(now + delay.min(longest), message);
+                (Some(delay), Some(max)) if !delay.is_zero() => {
+                    self.delay(now + delay.min(max), message);
                     Effect::Done
                 }
                 _ if self.requeue(vec![message]) => Effect::Dropped,

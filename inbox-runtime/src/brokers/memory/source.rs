@@ -42,7 +42,7 @@ impl MemoryBroker {
 }
 
 impl MemorySource {
-    /// Imitates a broker with these capabilities. The default: delays up to twelve hours, hand-backs that are not
+    /// Imitates a broker with these capabilities. The default: delays up to twelve hours, nacks that are not
     /// counted, no settle window.
     ///
     /// Without [`max_delay`](Capabilities::max_delay) every delay is ignored; with

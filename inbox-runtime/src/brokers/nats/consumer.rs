@@ -45,7 +45,7 @@ impl ConsumerInfo {
     }
 
     pub(super) fn max_batch(&self) -> Option<usize> {
-        positive(&self.consumer["max_batch"]).and_then(|most| usize::try_from(most).ok())
+        positive(&self.consumer["max_batch"]).and_then(|limit| usize::try_from(limit).ok())
     }
 
     pub(super) fn max_expires(&self) -> Option<Duration> {
@@ -67,7 +67,7 @@ impl ConsumerInfo {
             capabilities.settle_window = Some(self.ack_wait());
         }
         if self.max_deliver().is_some() {
-            // Each hand-back would use up a delivery, so retries wait in memory or are parked.
+            // Each nack would use up a delivery, so retries wait in memory or are parked.
             capabilities.max_delay = None;
         }
         // WorkQueue and Interest streams delete what is acked, so they cannot be replayed.
@@ -80,8 +80,8 @@ impl ConsumerInfo {
             (self.max_payload > 0).then_some(self.max_payload),
             positive(&self.stream["max_msg_size"]),
         ];
-        if let Some(largest) = limits.into_iter().flatten().min() {
-            capabilities.largest_payload = Some(largest);
+        if let Some(max_bytes) = limits.into_iter().flatten().min() {
+            capabilities.max_payload = Some(max_bytes);
         }
         capabilities
     }
@@ -106,10 +106,10 @@ impl ConsumerInfo {
     }
 
     /// When the server forgets what the consumer has acked, if ever.
-    pub(super) fn forgets_its_place(&self) -> Option<String> {
+    pub(super) fn loses_position(&self) -> Option<String> {
         if let Some(idle) = duration(&self.consumer["inactive_threshold"]) {
             return Some(format!(
-                "when nobody asks it for {idle:?} (`inactive_threshold`, its own or in the stream's `consumer_limits`)"
+                "when nobody asks it for {idle:?} (`inactive_threshold`, its own or in the stream's `limits`)"
             ));
         }
         (self.consumer["mem_storage"] == true && self.stream["storage"] != "memory")
@@ -132,7 +132,7 @@ impl ConsumerInfo {
         &self,
         name: &str,
         declared: Option<&ConsumerDeclaration>,
-        needs: &ConsumerLimits,
+        limits: &ConsumerLimits,
     ) -> Vec<String> {
         let consumer = &self.consumer;
         let mut problems = Vec::new();
@@ -150,7 +150,7 @@ impl ConsumerInfo {
                  `durable_name`"
                     .to_owned(),
             );
-        } else if let Some(when) = self.forgets_its_place()
+        } else if let Some(when) = self.loses_position()
             && let Some(setting) = self.skipping()
         {
             wrong(format!(
@@ -170,29 +170,29 @@ impl ConsumerInfo {
         if consumer["headers_only"] == true {
             wrong("delivers no payloads (`headers_only`): make it without".to_owned());
         }
-        if let Some(most) = positive(&consumer["max_bytes"]) {
+        if let Some(limit) = positive(&consumer["max_bytes"]) {
             wrong(format!(
-                "limits requests to {most} bytes (`max_bytes`), so a larger message would be stuck: make it without, and \
+                "limits requests to {limit} bytes (`max_bytes`), so a larger message would be stuck: make it without, and \
                  bound what is in flight by the prefetch"
             ));
         }
-        if let Some(most) = self.max_deliver()
-            && most <= u64::from(needs.most_attempts)
+        if let Some(limit) = self.max_deliver()
+            && limit <= u64::from(limits.max_attempts)
         {
             wrong(format!(
-                "delivers a message at most {most} times (`max_deliver`), but handlers try it up to {} times \
+                "delivers a message at most {limit} times (`max_deliver`), but handlers try it up to {} times \
                  (`max_attempts`): what used that up is neither delivered again nor kept as a dead letter; make \
                  `max_deliver` unlimited (-1), or at least well above `max_attempts`",
-                needs.most_attempts
+                limits.max_attempts
             ));
         }
-        if let Some(most) = positive(&consumer["max_ack_pending"])
-            && usize::try_from(most).is_ok_and(|most| most < needs.prefetch.get())
+        if let Some(limit) = positive(&consumer["max_ack_pending"])
+            && usize::try_from(limit).is_ok_and(|limit| limit < limits.prefetch.get())
         {
             wrong(format!(
-                "has at most {most} messages unacked (`max_ack_pending`), less than the prefetch of {}: raise the one, or \
+                "has at most {limit} messages unacked (`max_ack_pending`), less than the prefetch of {}: raise the one, or \
                  lower the other with `.prefetch(..)`",
-                needs.prefetch
+                limits.prefetch
             ));
         }
         let differences = declared.map(|declared| declared.differences(consumer));
@@ -227,7 +227,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    fn needs() -> ConsumerLimits {
+    fn limits() -> ConsumerLimits {
         let prefetch = NonZeroUsize::new(8).unwrap();
         ConsumerLimits::new(prefetch, Duration::from_secs(30), 5)
     }
@@ -253,20 +253,20 @@ mod tests {
             .max_deliver(NonZeroU32::new(50).unwrap());
         for declaration in [ConsumerDeclaration::new(), all.clone()] {
             let problems =
-                found(&declaration, &json!({})).problems("billing", Some(&declaration), &needs());
+                found(&declaration, &json!({})).problems("billing", Some(&declaration), &limits());
             assert_eq!(problems, Vec::<String>::new());
         }
         // What is not said may be as it likes.
         let problems = found(&all, &json!({})).problems(
             "billing",
             Some(&ConsumerDeclaration::new()),
-            &needs(),
+            &limits(),
         );
         assert_eq!(problems, Vec::<String>::new());
         let problems = found(&ConsumerDeclaration::new(), &json!({})).problems(
             "billing",
             Some(&all),
-            &needs(),
+            &limits(),
         );
         assert_eq!(problems.len(), 6, "{problems:?}");
         for says in [
@@ -298,7 +298,7 @@ mod tests {
             ),
         ] {
             let problems =
-                found(&ConsumerDeclaration::new(), &more).problems("billing", None, &needs());
+                found(&ConsumerDeclaration::new(), &more).problems("billing", None, &limits());
             assert_eq!(problems.len(), 1, "{says}: {problems:?}");
             assert!(problems[0].contains(says), "{says}: {problems:?}");
         }
@@ -307,7 +307,7 @@ mod tests {
             json!({"max_deliver": 0, "max_ack_pending": -1}),
         ] {
             let problems =
-                found(&ConsumerDeclaration::new(), &fine).problems("billing", None, &needs());
+                found(&ConsumerDeclaration::new(), &fine).problems("billing", None, &limits());
             assert_eq!(problems, Vec::<String>::new());
         }
     }
@@ -330,8 +330,8 @@ mod tests {
                 let more = json!({setting: value, "deliver_policy": policy});
                 let mut found = found(&ConsumerDeclaration::new(), &more);
                 found.stream["retention"] = retention.into();
-                assert!(found.forgets_its_place().unwrap().contains(setting));
-                let problems = found.problems("billing", None, &needs());
+                assert!(found.loses_position().unwrap().contains(setting));
+                let problems = found.problems("billing", None, &limits());
                 assert_eq!(
                     problems.len(),
                     usize::from(is_refused),
@@ -393,7 +393,7 @@ mod tests {
             found(&ConsumerDeclaration::new(), &json!({})).refine(own.clone(), false, None);
         assert_eq!(unlimited.settle_window, Some(Duration::from_secs(30)));
         assert_eq!(unlimited.max_delay, Some(DAY));
-        assert_eq!(unlimited.largest_payload, Some(1024));
+        assert_eq!(unlimited.max_payload, Some(1024));
         let limited = found(&ConsumerDeclaration::new(), &json!({"max_deliver": 50}))
             .refine(own, false, None);
         assert_eq!(limited.max_delay, None, "no delivery is wasted");

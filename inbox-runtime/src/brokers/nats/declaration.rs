@@ -123,11 +123,11 @@ impl ConsumerDeclaration {
             "ack_policy": "explicit",
             "replay_policy": "instant",
             "ack_wait": nanoseconds(self.ack_wait_or_default()),
-            "max_deliver": self.max_deliver.map_or(-1, |most| i64::from(most.get())),
+            "max_deliver": self.max_deliver.map_or(-1, |limit| i64::from(limit.get())),
             "deliver_policy": "all",
         });
-        if let Some(most) = self.max_ack_pending {
-            config["max_ack_pending"] = most.into();
+        if let Some(limit) = self.max_ack_pending {
+            config["max_ack_pending"] = limit.into();
         }
         match self.deliver_from {
             None | Some(DeliverFrom::First) => {}

@@ -71,7 +71,7 @@ impl JetStreamPublisher {
         let answer = match answer.map_err(|error| (error.kind(), error)) {
             Ok(answer) => answer,
             Err((RequestErrorKind::NoResponders, _)) => {
-                return Err(why_nobody_answered(&connection, destination).await);
+                return Err(explain_no_responders(&connection, destination).await);
             }
             Err((RequestErrorKind::MaxPayloadExceeded, error)) => {
                 return Err(Unpublished::Invalid(error.to_string()));
@@ -101,7 +101,7 @@ fn checked_headers(subject: &str, envelope: &Envelope) -> Result<HeaderMap, Unpu
 }
 
 /// A stream that has no leader is as silent as one that does not exist, but that is an outage.
-async fn why_nobody_answered(connection: &Connection, subject: &str) -> Unpublished {
+async fn explain_no_responders(connection: &Connection, subject: &str) -> Unpublished {
     let filter = serde_json::json!({ "subject": subject });
     match connection.request("STREAM.NAMES", Some(&filter)).await {
         Ok(streams) if streams["total"] == 0 => Unpublished::Unroutable,

@@ -31,7 +31,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 /// It is acked once it is processed, found to be a duplicate, parked or dead-lettered, and the inbox waits for the
 /// server to confirm each ack. A message is never terminated: the dead letter keeps all that JetStream would forget.
 ///
-/// After a handler's failure, a message is handed back if its delay is at most a minute, and parked otherwise. One that
+/// After a handler's failure, a message is nacked if its delay is at most a minute, and parked otherwise. One that
 /// could not be tried (an outage, a copy in flight elsewhere) is delayed in memory. At most the prefetch is in flight,
 /// and the source extends the `ack_wait` of these messages (see [`without_extension`](Self::without_extension)). A
 /// handler that hangs is ended by its own `timeout`.
@@ -56,7 +56,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 /// consumer matches its declaration; and the inbox's retention outlasts the stream's `max_age` (see
 /// [`redelivery_window`](Self::redelivery_window)). `max_deliver` must exceed the handlers' `max_attempts` and is best
 /// unlimited, because every crash uses up a delivery; with a limit, retries are delayed in memory or parked instead of
-/// handed back. Once per `ack_wait` the source checks whether the consumer was changed or recreated, and reopens if so.
+/// nacked. Once per `ack_wait` the source checks whether the consumer was changed or recreated, and reopens if so.
 ///
 /// # Odd headers
 ///
@@ -268,7 +268,7 @@ impl Source for JetStreamSource {
         problems
     }
 
-    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let connection = self.broker.connect().await?;
         let info = self.look_up(&connection, IfMissing::Assume).await?;
         let capabilities = info.refine(
@@ -276,31 +276,31 @@ impl Source for JetStreamSource {
             self.is_extended,
             self.redelivery_window,
         );
-        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), needs);
-        let mut learned = BrokerInfo::new(capabilities).problems(problems);
+        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), limits);
+        let mut broker_info = BrokerInfo::new(capabilities).problems(problems);
         let ConsumerId { stream, name } = &self.consumer;
         let settings = info.discarding();
         if !settings.is_empty() {
-            learned.warnings.push(format!(
+            broker_info.warnings.push(format!(
                 "the stream `{stream}` can drop messages before they are processed, by {settings:?}: keep it in files, and \
                  let its limits refuse new messages (`discard`)"
             ));
         }
-        if let Some(when) = info.forgets_its_place() {
-            learned.warnings.push(format!(
+        if let Some(when) = info.loses_position() {
+            broker_info.warnings.push(format!(
                 "the consumer `{name}` forgets its place {when}, and all that the stream holds then comes again: make it \
                  without, or keep claims for as long as the stream keeps messages"
             ));
         }
-        Ok(learned)
+        Ok(broker_info)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let connection = self.broker.connect().await?;
         let info = self.look_up(&connection, IfMissing::Create).await?;
         // Checked again, because a caller need not have called `inspect`.
-        let needs = ConsumerLimits::new(prefetch, Duration::ZERO, 0);
-        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &needs);
+        let limits = ConsumerLimits::new(prefetch, Duration::ZERO, 0);
+        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &limits);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
         }

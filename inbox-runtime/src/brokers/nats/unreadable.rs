@@ -24,10 +24,14 @@ pub(super) struct Unreadable {
     pub(super) reply: Subject,
 }
 
-/// Up to `most` unacked messages that the client cannot read. If the search fails, the next loss repeats it.
-pub(super) async fn find(connection: &Connection, id: &ConsumerId, most: usize) -> Vec<Unreadable> {
+/// Up to `limit` unacked messages that the client cannot read. If the search fails, the next loss repeats it.
+pub(super) async fn find(
+    connection: &Connection,
+    id: &ConsumerId,
+    limit: usize,
+) -> Vec<Unreadable> {
     let (stream, consumer) = (&id.stream, &id.name);
-    let found = scan(connection, id, most).await.unwrap_or_else(|error| {
+    let found = scan(connection, id, limit).await.unwrap_or_else(|error| {
         tracing::warn!(stream, consumer, %error, "unacked messages cannot be looked at");
         Vec::new()
     });
@@ -45,7 +49,7 @@ pub(super) async fn find(connection: &Connection, id: &ConsumerId, most: usize) 
 async fn scan(
     connection: &Connection,
     id: &ConsumerId,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<Unreadable>, ApiError> {
     let (stream, consumer) = (&id.stream, &id.name);
     let info = connection.consumer_info(id).await?;
@@ -69,7 +73,7 @@ async fn scan(
                 Err(error) => return Err(error),
             };
             let sequence = stored["seq"].as_u64().unwrap_or(u64::MAX);
-            if sequence > last || found.len() >= most {
+            if sequence > last || found.len() >= limit {
                 break;
             }
             next = sequence + 1;

@@ -70,13 +70,16 @@ impl Settle for Session {
     /// Acks a contiguous prefix of the deliveries in one frame.
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         // Planned and queued under one lock: if frames of two calls were reordered, a multiple ack could settle a
         // delivery in flight, or name a settled tag.
-        let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&verdicts, cx))).await;
+        let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&dispositions, cx))).await;
         // A void token gets no frame: an unknown tag would close the channel.
-        let mut answers: Vec<_> = verdicts.iter().map(|_| Err(SettleError::Gone)).collect();
+        let mut answers: Vec<_> = dispositions
+            .iter()
+            .map(|_| Err(SettleError::Gone))
+            .collect();
         for (indices, sending) in &mut queued {
             (&mut *sending).await;
             let answer = match Pin::new(sending).take_output() {
@@ -104,16 +107,20 @@ impl Session {
     /// that spawns a task for each.)
     fn enqueue<'a>(
         &'a self,
-        verdicts: &[(SettleToken, Disposition)],
+        dispositions: &[(SettleToken, Disposition)],
         cx: &mut Context<'_>,
     ) -> Vec<(Vec<usize>, Queued<'a>)> {
         let mut unsettled = lock(&self.unsettled);
-        let planned = unsettled.settle(verdicts);
+        let planned = unsettled.settle(dispositions);
         let mut queued = Vec::with_capacity(planned.len());
-        for Planned { frame, verdicts } in planned {
+        for Planned {
+            frame,
+            dispositions,
+        } in planned
+        {
             let mut sending = maybe_done(self.send(frame));
             let _ = Pin::new(&mut sending).poll(cx);
-            queued.push((verdicts, sending));
+            queued.push((dispositions, sending));
         }
         queued
     }

@@ -15,7 +15,7 @@ use super::declaration::{
 };
 
 /// More than a queue has settings.
-const MOST_GUESSES: usize = 32;
+const MAX_GUESSES: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -62,7 +62,7 @@ impl Queue {
             Err(error) if is_soft(&error, &AMQPSoftError::NOTFOUND) => return Ok(queue),
             Err(error) => return Err(queue.unchecked(&error)),
         }
-        for _ in 0..MOST_GUESSES {
+        for _ in 0..MAX_GUESSES {
             let declaring =
                 channel.queue_declare(name.clone(), queue.options, table(&queue.arguments)?);
             let Err(error) = declaring.await else {

@@ -1,6 +1,6 @@
 //! Replaces a message by a fresh copy before a quorum queue's delivery limit drops it.
 //!
-//! Crashes, reconnects and hand-backs all count towards that limit, and no consumer can change it. Parking the message would
+//! Crashes, reconnects and nacks all count towards that limit, and no consumer can change it. Parking the message would
 //! not do: an outage of the database is one of the causes. The original is acked only after the copy is confirmed, so at
 //! worst there is a duplicate.
 
@@ -23,7 +23,7 @@ const ROUTING_KEY: &str = "x-inbox-routing-key";
 
 /// Deliveries wait behind a renewal, so it is short, and none is tried for a while after one has failed.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub(super) struct Renewal {
     /// On a connection of its own: a server that is short of memory reads nothing from one that publishes, not even acks.
@@ -48,7 +48,7 @@ impl Renewal {
         delivery.redelivered
             && message::earlier_deliveries(&delivery.properties, false)
                 .is_some_and(|count| i64::from(count) >= (self.limit / 2).max(1))
-            && lock(&self.failed_at).is_none_or(|at| at.elapsed() >= PAUSE)
+            && lock(&self.failed_at).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
     }
 
     /// Returns the delivery if no copy has taken its place.

@@ -38,7 +38,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The properties `message-id`, `type`, `content-type`, `correlation-id` and `timestamp`, the routing key and
 /// the headers are in the [`Envelope`](inbox_core::Envelope); the payload is not touched. Texts and byte arrays
 /// among the headers keep their bytes, numbers are decimal text, booleans `true` or `false`, tables and arrays
-/// JSON; a header without a value is kept as null. A message that is handed back goes to the queue again
+/// JSON; a header without a value is kept as null. A message that is nacked goes to the queue again
 /// and is never rejected, for without a dead letter exchange RabbitMQ drops what is rejected.
 ///
 /// The other properties become headers: `content-encoding`, `amqp-reply-to`, `amqp-expiration`, `amqp-user-id`,
@@ -80,7 +80,7 @@ pub struct RabbitMqSource {
     id_sources: Vec<IdSource>,
     settle_window: Option<Duration>,
     delivery_limit: Option<u32>,
-    largest_payload: Option<u64>,
+    max_payload: Option<u64>,
     orders_by_routing_key: bool,
 }
 
@@ -100,7 +100,7 @@ impl RabbitMq {
             ],
             settle_window: Some(CONSUMER_TIMEOUT),
             delivery_limit: None,
-            largest_payload: None,
+            max_payload: None,
             orders_by_routing_key: false,
         }
     }
@@ -145,8 +145,8 @@ impl RabbitMqSource {
     /// The server's `max_message_size` in bytes. If it is given, the inbox refuses to start when the database could not
     /// store such a message.
     #[must_use]
-    pub const fn largest_payload(mut self, bytes: u64) -> Self {
-        self.largest_payload = Some(bytes);
+    pub const fn max_payload(mut self, bytes: u64) -> Self {
+        self.max_payload = Some(bytes);
         self
     }
 
@@ -184,14 +184,14 @@ impl RabbitMqSource {
     }
 
     /// What is wrong with the lowest delivery limit. One that others have set counts only if the `queue` drops by it.
-    fn limit_problem(&self, queue: Option<&Queue>, needs: &ConsumerLimits) -> Option<String> {
+    fn limit_problem(&self, queue: Option<&Queue>, limits: &ConsumerLimits) -> Option<String> {
         let dropping = queue.filter(|queue| !queue.has_dead_letter_exchange());
         let found = dropping.and_then(Queue::delivery_limit);
         let declared = self
             .declaration
             .as_ref()
             .and_then(Declaration::limit_of_deliveries);
-        let limits = [
+        let candidates = [
             (declared, "the limit in `Declaration::delivery_limit`"),
             (
                 dropping.and(self.delivery_limit).map(i64::from),
@@ -199,15 +199,15 @@ impl RabbitMqSource {
             ),
             (found, "it by making the queue anew"),
         ];
-        let (limit, remedy) = limits
+        let (limit, remedy) = candidates
             .into_iter()
             .filter_map(|(limit, remedy)| Some((limit?, remedy)))
             .min()?;
-        (limit < UNLIMITED.min(needs.most_attempts.into())).then(|| {
+        (limit < UNLIMITED.min(limits.max_attempts.into())).then(|| {
             format!(
                 "the RabbitMQ queue `{}` gives a message up after {limit} redeliveries (`x-delivery-limit`), and a handler \
                  may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
-                self.queue, needs.most_attempts
+                self.queue, limits.max_attempts
             )
         })
     }
@@ -292,7 +292,7 @@ impl Source for RabbitMqSource {
             .counts_deliveries(self.counts_deliveries())
             .settle_setting("consumer_timeout")
             .orders_by_key(self.orders_by_routing_key);
-        capabilities.largest_payload = self.largest_payload;
+        capabilities.max_payload = self.max_payload;
         capabilities.settle_window = self.settle_window;
         capabilities
     }
@@ -330,17 +330,17 @@ impl Source for RabbitMqSource {
         problems
     }
 
-    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let learned = BrokerInfo::new(self.capabilities());
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let broker_info = BrokerInfo::new(self.capabilities());
         // This much is known while the server is away.
-        if let Some(problem) = self.limit_problem(None, needs) {
-            return Ok(learned.problems([problem]));
+        if let Some(problem) = self.limit_problem(None, limits) {
+            return Ok(broker_info.problems([problem]));
         }
         let queue = self.read_settings(&self.broker.connect().await?).await?;
-        Ok(learned
+        Ok(broker_info
             .warnings(queue.warnings())
             .problems(queue.problem())
-            .problems(self.limit_problem(Some(&queue), needs)))
+            .problems(self.limit_problem(Some(&queue), limits)))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn a_delivery_limit_below_the_attempts_is_refused_with_both_values() {
-        let needs = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
+        let limits = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
         let declared = |limit: u32| {
             let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");
             source().declare(queue.delivery_limit(limit))
@@ -488,7 +488,7 @@ mod tests {
             ),
             (source(), None),
         ] {
-            let problems = Vec::from_iter(source.limit_problem(Some(&queue(&source)), &needs));
+            let problems = Vec::from_iter(source.limit_problem(Some(&queue(&source)), &limits));
             assert_eq!(problems.len(), usize::from(says.is_some()), "{problems:?}");
             for problem in problems {
                 for word in ["`orders`", "`x-delivery-limit`", "5 times", says.unwrap()] {

@@ -13,12 +13,12 @@ pub(super) struct Unsettled {
     tags: BTreeMap<u64, u64>,
 }
 
-/// A frame, and the verdicts that it carries out.
+/// A frame, and the dispositions that it carries out.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Planned {
     pub(super) frame: Frame,
-    /// Indices into the call's verdicts.
-    pub(super) verdicts: Vec<usize>,
+    /// Indices into the call's dispositions.
+    pub(super) dispositions: Vec<usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,17 +43,17 @@ impl Unsettled {
     ///
     /// A multiple ack settles all earlier tags, and closes the channel if its own is settled. So it is used only for a
     /// prefix of the unsettled deliveries that this call acks entirely.
-    pub(super) fn settle(&mut self, verdicts: &[(SettleToken, Disposition)]) -> Vec<Planned> {
+    pub(super) fn settle(&mut self, dispositions: &[(SettleToken, Disposition)]) -> Vec<Planned> {
         let mut planned = Vec::new();
         let mut acked = BTreeMap::new();
-        for (index, (token, verdict)) in verdicts.iter().enumerate() {
+        for (index, (token, disposition)) in dispositions.iter().enumerate() {
             let number = token.number();
-            if *verdict == Disposition::Ack {
+            if *disposition == Disposition::Ack {
                 acked.entry(number).or_insert(index);
             } else if let Some(tag) = self.tags.remove(&number) {
                 planned.push(Planned {
                     frame: Frame::Nack { tag },
-                    verdicts: vec![index],
+                    dispositions: vec![index],
                 });
             }
         }
@@ -71,7 +71,7 @@ impl Unsettled {
                 let multiple = together.len() > 1;
                 planned.push(Planned {
                     frame: Frame::Ack { tag, multiple },
-                    verdicts: std::mem::take(&mut together),
+                    dispositions: std::mem::take(&mut together),
                 });
             }
         }
@@ -85,10 +85,10 @@ mod tests {
 
     const NACK: Disposition = Disposition::Nack { delay: None };
 
-    fn call(verdicts: &[(u64, Disposition)]) -> Vec<(SettleToken, Disposition)> {
-        let verdicts = verdicts.iter();
-        verdicts
-            .map(|(number, verdict)| (SettleToken::new(*number), *verdict))
+    fn call(dispositions: &[(u64, Disposition)]) -> Vec<(SettleToken, Disposition)> {
+        let dispositions = dispositions.iter();
+        dispositions
+            .map(|(number, disposition)| (SettleToken::new(*number), *disposition))
             .collect()
     }
 
@@ -131,7 +131,7 @@ mod tests {
         let mut unsettled = delivered(100);
         let planned = unsettled.settle(&acks((101..=200).rev()));
         assert_eq!(frames(&planned), [ack_up_to(100)]);
-        assert_eq!(planned[0].verdicts, (0..100).rev().collect::<Vec<_>>());
+        assert_eq!(planned[0].dispositions, (0..100).rev().collect::<Vec<_>>());
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
             (103, Disposition::Ack),
         ]));
         assert_eq!(frames(&planned), [Frame::Nack { tag: 2 }, ack_up_to(3)]);
-        assert_eq!(planned[1].verdicts, [0, 2]);
+        assert_eq!(planned[1].dispositions, [0, 2]);
     }
 
     #[test]
@@ -177,7 +177,11 @@ mod tests {
             (101, NACK),
         ]));
         assert_eq!(frames(&planned), [Frame::Nack { tag: 1 }]);
-        assert_eq!(planned[0].verdicts, [3], "only one of them is carried out");
+        assert_eq!(
+            planned[0].dispositions,
+            [3],
+            "only one of them is carried out"
+        );
         assert_eq!(unsettled.settle(&acks([101])), []);
     }
 
@@ -232,7 +236,7 @@ mod tests {
                 }
                 let ended = random.usize(0..=in_flight.len().min(20));
                 let ended: Vec<(u64, u64)> = in_flight.drain(..ended).collect();
-                let verdicts: Vec<(u64, Disposition)> = ended
+                let dispositions: Vec<(u64, Disposition)> = ended
                     .iter()
                     .map(|(number, _)| {
                         let nack = random.u8(..8) == 0;
@@ -241,21 +245,25 @@ mod tests {
                     .collect();
 
                 let first = server.unacked.first().copied();
-                let planned = unsettled.settle(&call(&verdicts));
+                let planned = unsettled.settle(&call(&dispositions));
                 let mut carried_out = Vec::new();
                 for Planned {
                     frame,
-                    verdicts: indices,
+                    dispositions: indices,
                 } in &planned
                 {
                     let mut settled = server.take(*frame);
                     let mut asked: Vec<u64> = indices.iter().map(|index| ended[*index].1).collect();
                     settled.sort_unstable();
                     asked.sort_unstable();
-                    assert_eq!(settled, asked, "seed {seed}: {frame:?} of {verdicts:?}");
+                    assert_eq!(settled, asked, "seed {seed}: {frame:?} of {dispositions:?}");
                     let acked = matches!(frame, Frame::Ack { .. });
                     for index in indices {
-                        assert_eq!(verdicts[*index].1 == Disposition::Ack, acked, "seed {seed}");
+                        assert_eq!(
+                            dispositions[*index].1 == Disposition::Ack,
+                            acked,
+                            "seed {seed}"
+                        );
                     }
                     carried_out.extend(indices.iter().copied());
                 }
@@ -264,14 +272,16 @@ mod tests {
                     carried_out.into_iter().eq(0..ended.len()),
                     "seed {seed}: each verdict is carried out once"
                 );
-                let many = planned.iter().filter(|planned| planned.verdicts.len() > 1);
-                assert!(many.count() <= 1, "seed {seed}");
-                let acks = verdicts
+                let many = planned
                     .iter()
-                    .filter(|(_, verdict)| *verdict == Disposition::Ack);
+                    .filter(|planned| planned.dispositions.len() > 1);
+                assert!(many.count() <= 1, "seed {seed}");
+                let acks = dispositions
+                    .iter()
+                    .filter(|(_, disposition)| *disposition == Disposition::Ack);
                 let prefix = ended.iter().any(|(_, tag)| Some(*tag) == first);
                 if prefix && acks.count() == ended.len() && is_run(&ended, &server) {
-                    assert_eq!(planned.len(), 1, "seed {seed}: {verdicts:?}");
+                    assert_eq!(planned.len(), 1, "seed {seed}: {dispositions:?}");
                 }
             }
             assert!(

@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
 
 /// Well above the longest time for which a read blocks.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A consumer group of a Redis stream as a source of messages; made by [`Redis::stream`].
 ///
@@ -121,7 +121,7 @@ impl RedisSource {
         // It may be forbidden. A lost connection shows in the next command.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
-        let mut learned = BrokerInfo::new(self.capabilities())
+        let mut broker_info = BrokerInfo::new(self.capabilities())
             .problems(info.problem())
             .warnings(info.warning());
         if !self.group.exists(conn).await?
@@ -130,15 +130,15 @@ impl RedisSource {
             let age = oldest.added_at().and_then(|time| time.elapsed().ok());
             // Whole hours read better, and the retention's margin covers the rest.
             let hours = age.unwrap_or_default().as_secs() / 3600;
-            learned.capabilities.redelivery_window = Some(Duration::from_hours(hours));
-            learned.capabilities.redelivery_setting = Some("XGROUP CREATE .. 0");
-            learned.warnings.push(format!(
+            broker_info.capabilities.redelivery_window = Some(Duration::from_hours(hours));
+            broker_info.capabilities.redelivery_setting = Some("XGROUP CREATE .. 0");
+            broker_info.warnings.push(format!(
                 "{} is missing, so the stream is read from its oldest entry, provided that the retention reaches back to \
                  it: to decide otherwise, make the group with `XGROUP CREATE`",
                 self.group
             ));
         }
-        Ok(learned)
+        Ok(broker_info)
     }
 
     fn failed(&self, error: &RedisError) -> SourceError {
@@ -183,16 +183,16 @@ impl Source for RedisSource {
     }
 
     async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let mut conn = self.broker.connect(ANSWER_TIMEOUT).await?;
-        let learned = self.read_settings(&mut conn).await;
-        learned.map_err(|error| self.failed(&error))
+        let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
+        let broker_info = self.read_settings(&mut conn).await;
+        broker_info.map_err(|error| self.failed(&error))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        let mut for_acks = self.broker.connect(ANSWER_TIMEOUT).await?;
+        let mut for_acks = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let joined = self.group.join(&mut for_acks).await;
         joined.map_err(|error| self.failed(&error))?;
-        let for_reads = self.broker.connect(ANSWER_TIMEOUT).await?;
+        let for_reads = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let (group, field) = (self.group.clone(), self.payload_field.clone());
         Ok(assignment::open(
             group, for_acks, for_reads, prefetch, field,

@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::broker::{BATCH, Failure, is_fifo};
-use super::message::Reading;
-use super::queue::{ANSWER_LIMIT, Queue};
-use super::receipts::{Answers, Receipt, with_retries};
+use super::message::ReadOptions;
+use super::queue::{Queue, RESPONSE_TIMEOUT};
+use super::receipts::{EntryResults, Receipt, with_retries};
 use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 
@@ -27,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Starts consuming with long polls of `wait`.
 pub(super) fn open(
     queue: Queue,
-    reading: Reading,
+    read_options: ReadOptions,
     wait: Duration,
     visibility: Duration,
     is_extended: bool,
@@ -48,7 +48,7 @@ pub(super) fn open(
     let consumer = Arc::new(Consumer {
         state: Arc::clone(&state),
         queue,
-        reading,
+        read_options,
         wait,
         visibility,
         deleting: Semaphore::new(MAX_DELETES as usize),
@@ -61,7 +61,7 @@ pub(super) fn open(
 struct Consumer {
     state: Arc<PullState<Receipt>>,
     queue: Queue,
-    reading: Reading,
+    read_options: ReadOptions,
     wait: Duration,
     visibility: Duration,
     /// A delete holds a permit from its ack until SQS responds.
@@ -89,7 +89,7 @@ impl PullBroker for Consumer {
                 handle: message.receipt_handle.take().unwrap_or_default(),
                 at: Instant::now(),
             };
-            (receipt, self.reading.delivery(message, next_token()))
+            (receipt, self.read_options.delivery(message, next_token()))
         };
         Ok(received?.into_iter().map(deliver).collect())
     }
@@ -119,8 +119,8 @@ impl PullBroker for Consumer {
 
     async fn extend(&self, receipts: Vec<Receipt>) {
         // A request that hangs must leave time for the next extension.
-        let limit = ANSWER_LIMIT.min(self.visibility / 3);
-        let timed_out = vec![Err(Failure::unanswered(limit)); receipts.len()];
+        let limit = RESPONSE_TIMEOUT.min(self.visibility / 3);
+        let timed_out = vec![Err(Failure::timed_out(limit)); receipts.len()];
         let results = timeout(limit, self.hide_all(receipts, self.visibility)).await;
         self.report("kept invisible", results.unwrap_or(timed_out));
     }
@@ -194,7 +194,7 @@ impl Consumer {
         self.deleting.add_permits(batch.len());
     }
 
-    async fn hide(&self, changes: &[(Receipt, Duration)]) -> Answers {
+    async fn hide(&self, changes: &[(Receipt, Duration)]) -> EntryResults {
         let mut requests = Vec::new();
         for batch in changes.chunks(BATCH) {
             requests.push(with_retries(batch, |batch| self.queue.hide(batch)));
@@ -202,13 +202,13 @@ impl Consumer {
         join_all(requests).await.concat()
     }
 
-    async fn hide_all(&self, receipts: Vec<Receipt>, time: Duration) -> Answers {
+    async fn hide_all(&self, receipts: Vec<Receipt>, time: Duration) -> EntryResults {
         let changes: Vec<_> = receipts.into_iter().map(|one| (one, time)).collect();
         self.hide(&changes).await
     }
 
     /// Logs failures. Stale receipts are expected, so they are logged at the debug level.
-    fn report(&self, action: &str, results: Answers) {
+    fn report(&self, action: &str, results: EntryResults) {
         let queue = &self.queue.url;
         let failures = results.into_iter().filter_map(Result::err);
         let (stale, failed): (Vec<_>, Vec<_>) = failures.partition(Failure::is_stale);

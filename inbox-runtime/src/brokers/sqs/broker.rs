@@ -85,7 +85,7 @@ impl Failure {
         }
     }
 
-    pub(super) fn unanswered(limit: Duration) -> Self {
+    pub(super) fn timed_out(limit: Duration) -> Self {
         Self::temporary(format!("there was no answer within {limit:?}"))
     }
 
@@ -127,7 +127,7 @@ impl From<BuildError> for Failure {
 }
 
 /// The answer to the entry `id`. A request succeeds even if all its entries fail, and lists them in any order.
-pub(super) fn answer<'a>(
+pub(super) fn entry_result<'a>(
     id: &str,
     mut successful: impl Iterator<Item = &'a str>,
     failed: &[BatchResultErrorEntry],

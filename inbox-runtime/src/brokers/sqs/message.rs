@@ -28,16 +28,16 @@ const BODY: &str = "inbox-body";
 /// Holds the headers that cannot be attributes.
 const PACKED: &str = "inbox-headers";
 
-const MOST_ATTRIBUTES: usize = 10;
+const MAX_ATTRIBUTES: usize = 10;
 
 /// The options of a source that shape its envelopes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Reading {
+pub(super) struct ReadOptions {
     pub(super) keeps_sns_envelopes: bool,
     pub(super) takes_id_of_sqs: bool,
 }
 
-impl Reading {
+impl ReadOptions {
     pub(super) fn delivery(self, message: Message, token: SettleToken) -> Delivery {
         let mut body = message.body.unwrap_or_default();
         let attributes = message.message_attributes.into_iter().flatten();
@@ -169,8 +169,8 @@ fn add_headers(
         .filter(|(name, _)| !is_property(name));
     let headers: Vec<_> = properties.clone().chain(others).collect();
 
-    let is_crowded = attributes.len() + headers.len() > MOST_ATTRIBUTES;
-    let room = MOST_ATTRIBUTES - usize::from(is_crowded);
+    let is_crowded = attributes.len() + headers.len() > MAX_ATTRIBUTES;
+    let room = MAX_ATTRIBUTES - usize::from(is_crowded);
     let mut packed = Vec::new();
     for (place, &(name, value)) in headers.iter().enumerate() {
         let fits = attributes.len() < room
@@ -235,7 +235,7 @@ fn fifo_name(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn received(entry: SendMessageBatchRequestEntry, reading: Reading) -> Envelope {
+    fn received(entry: SendMessageBatchRequestEntry, read_options: ReadOptions) -> Envelope {
         let group = entry
             .message_group_id
             .map(|group| (System::MessageGroupId, group));
@@ -244,7 +244,7 @@ mod tests {
             .body(entry.message_body)
             .set_message_attributes(entry.message_attributes)
             .set_attributes(Some(group.into_iter().collect()));
-        reading
+        read_options
             .delivery(message.build(), SettleToken::new(1))
             .envelope
     }
@@ -279,7 +279,7 @@ mod tests {
                 .collect();
             names.sort();
             assert_eq!(names.join(" "), expected);
-            assert_eq!(received(entry, Reading::default()), envelope);
+            assert_eq!(received(entry, ReadOptions::default()), envelope);
         }
     }
 
@@ -293,7 +293,7 @@ mod tests {
             let entry = entry(0, &envelope, true).unwrap();
             assert_eq!(entry.message_group_id() == Some(name), is_kept);
             assert_eq!(entry.message_group_id, entry.message_deduplication_id);
-            let arrived = received(entry, Reading::default());
+            let arrived = received(entry, ReadOptions::default());
             assert_eq!((arrived.key, arrived.id), (envelope.key, envelope.id));
         }
     }
@@ -302,7 +302,7 @@ mod tests {
     fn only_what_sns_wrapped_is_unwrapped_and_its_ids_count_only_on_request() {
         let wrapped = r#"{"Type":"Notification","MessageId":"made-by-sns","TopicArn":"arn","Message":"{\"a\": 1}",
             "MessageAttributes":{"b":{"Type":"Binary","Value":"/w=="}}}"#;
-        let by_default = Reading::default();
+        let by_default = ReadOptions::default();
         let arrived = received(sent(&Envelope::new(wrapped)), by_default);
         assert_eq!(arrived.payload, r#"{"a": 1}"#);
         assert_eq!(arrived.headers.get("b"), Some(&b"\xff"[..]));
@@ -312,11 +312,11 @@ mod tests {
         );
         assert_eq!(arrived.id, None);
 
-        let on_request = Reading {
+        let on_request = ReadOptions {
             keeps_sns_envelopes: true,
             takes_id_of_sqs: true,
         };
-        for (envelope, reading, id) in [
+        for (envelope, read_options, id) in [
             (Envelope::new(wrapped), on_request, Some("made-by-sqs")),
             (Envelope::new(wrapped).id("m-1"), by_default, Some("m-1")),
             (
@@ -325,7 +325,7 @@ mod tests {
                 None,
             ),
         ] {
-            let arrived = received(sent(&envelope), reading);
+            let arrived = received(sent(&envelope), read_options);
             assert_eq!(arrived.payload, envelope.payload);
             assert_eq!(arrived.id.as_deref(), id);
         }

@@ -8,18 +8,18 @@ use aws_sdk_sqs::types::SendMessageBatchRequestEntry as Entry;
 use futures_util::stream::{self, StreamExt as _};
 use inbox_core::{Envelope, PublishError, Publisher};
 
-use super::broker::{BATCH, Sqs, answer, describe, is_fifo};
+use super::broker::{BATCH, Sqs, describe, entry_result, is_fifo};
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, at_most};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size};
 
 /// What every implementation of SQS takes in one request. A larger message goes alone, and fails alone.
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// The largest message of SQS, with its attributes.
-const LARGEST: usize = 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// Requests at a time to a standard queue.
-const MOST_REQUESTS: usize = 8;
+const MAX_REQUESTS: usize = 8;
 
 /// Publishes to queues of SQS and waits until it has stored each message; made by [`Sqs::publisher`].
 ///
@@ -73,7 +73,7 @@ impl SqsPublisher {
         let confirm = |place: usize| match &sent {
             Ok(Ok(output)) => {
                 let done = output.successful.iter().map(|entry| entry.id());
-                answer(&place.to_string(), done, &output.failed).map_err(|failure| {
+                entry_result(&place.to_string(), done, &output.failed).map_err(|failure| {
                     match failure.is_about_the_message() {
                         true => Unpublished::Invalid(failure.to_string()),
                         false => failure.into(),
@@ -83,8 +83,8 @@ impl SqsPublisher {
             Ok(Err(SdkError::ServiceError(error))) if error.err().is_queue_does_not_exist() => {
                 Err(Unpublished::Unroutable)
             }
-            Ok(Err(error @ SdkError::ServiceError(answer)))
-                if answer.err().is_batch_request_too_long() =>
+            Ok(Err(error @ SdkError::ServiceError(response)))
+                if response.err().is_batch_request_too_long() =>
             {
                 Err(Unpublished::Invalid(describe(error)))
             }
@@ -116,7 +116,7 @@ fn checked_entry(
     let bytes = attributes.fold(entry.message_body.len(), |sum, (name, value)| {
         sum + name.len() + value.data_type.len() + message::bytes_of(value).len()
     });
-    at_most(bytes, LARGEST, "the limit of SQS")?;
+    check_size(bytes, MAX_MESSAGE_BYTES, "the limit of SQS")?;
     Ok((entry, bytes))
 }
 
@@ -139,8 +139,8 @@ impl Publisher for SqsPublisher {
 
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let alone = std::slice::from_ref(envelope);
-        let answers = self.publish_all(destination, alone).await;
-        answers.into_iter().collect()
+        let results = self.publish_all(destination, alone).await;
+        results.into_iter().collect()
     }
 
     async fn publish_all(
@@ -149,19 +149,19 @@ impl Publisher for SqsPublisher {
         envelopes: &[Envelope],
     ) -> Vec<Result<(), PublishError>> {
         let is_fifo = is_fifo(destination);
-        let (mut batches, mut answers) = (Vec::new(), Vec::new());
+        let (mut batches, mut results) = (Vec::new(), Vec::new());
         for (place, envelope) in envelopes.iter().enumerate() {
             let entry = checked_entry(place, envelope, is_fifo);
-            answers.push(entry.map(|entry| add(&mut batches, place, entry)));
+            results.push(entry.map(|entry| add(&mut batches, place, entry)));
         }
         let requests = stream::iter(batches).map(|batch| self.send(destination, batch));
-        let confirms = requests.buffered(if is_fifo { 1 } else { MOST_REQUESTS });
+        let confirms = requests.buffered(if is_fifo { 1 } else { MAX_REQUESTS });
         for (place, confirm) in confirms.concat().await {
-            answers[place] = confirm;
+            results[place] = confirm;
         }
-        let answers = answers.into_iter();
-        answers
-            .map(|answer| answer.map_err(|why| why.at(destination)))
+        let results = results.into_iter();
+        results
+            .map(|result| result.map_err(|why| why.at(destination)))
             .collect()
     }
 }

@@ -13,11 +13,11 @@ use serde_json::Value;
 use super::broker::{Sqs, describe, is_denial, is_fifo};
 
 /// From its receive on, a message cannot be hidden for longer, however often that is extended.
-pub(super) const LONGEST_VISIBILITY: Duration = Duration::from_hours(12);
+pub(super) const MAX_VISIBILITY: Duration = Duration::from_hours(12);
 pub(super) const MAX_RETENTION: Duration = Duration::from_hours(14 * 24);
 
 /// How long an answer may take, beyond the wait of a long poll.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub(super) struct Queue {
@@ -28,7 +28,7 @@ pub(super) struct Queue {
 pub(super) struct Settings {
     pub(super) visibility: Duration,
     pub(super) retention: Duration,
-    pub(super) largest_message: Option<u64>,
+    pub(super) max_message_bytes: Option<u64>,
     pub(super) max_receive_count: Option<u64>,
     /// Its name.
     pub(super) dead_letter_queue: Option<String>,
@@ -57,8 +57,8 @@ impl Queue {
         use QueueAttributeName as Name;
 
         let request = self.sqs.client.get_queue_attributes().queue_url(url);
-        let answer = request.attribute_names(Name::All).send().await?;
-        let attributes = answer.attributes.unwrap_or_default();
+        let response = request.attribute_names(Name::All).send().await?;
+        let attributes = response.attributes.unwrap_or_default();
         let number = |name| attributes.get(&name)?.parse().ok();
         let time = |name| number(name).map(Duration::from_secs);
         let redrive = attributes.get(&Name::RedrivePolicy);
@@ -70,7 +70,7 @@ impl Queue {
         Ok(Settings {
             visibility: time(Name::VisibilityTimeout).unwrap_or_default(),
             retention: time(Name::MessageRetentionPeriod).unwrap_or(MAX_RETENTION),
-            largest_message: number(Name::MaximumMessageSize),
+            max_message_bytes: number(Name::MaximumMessageSize),
             max_receive_count: count.as_u64().or_else(|| count.as_str()?.parse().ok()),
             dead_letter_queue: arn.rsplit_once(':').map(|(_, name)| name.to_owned()),
         })
@@ -78,20 +78,20 @@ impl Queue {
 
     pub(super) async fn receive(
         &self,
-        most: usize,
+        limit: usize,
         wait: Duration,
         visibility: Duration,
     ) -> Result<Vec<Message>, String> {
         // The client has no limit by default, and one that suits other requests would cut every long poll short.
         let limits = TimeoutConfig::builder()
-            .operation_attempt_timeout(wait.saturating_add(ANSWER_LIMIT))
+            .operation_attempt_timeout(wait.saturating_add(RESPONSE_TIMEOUT))
             .disable_operation_timeout()
             .disable_read_timeout();
         // With it, the client's retry gets the messages of an answer that was lost, and their groups do not stand still.
         let attempt = is_fifo(&self.url).then(|| fastrand::u128(..).to_string());
         let request = self.sqs.client.receive_message().queue_url(&self.url);
         let request = request
-            .set_max_number_of_messages(most.try_into().ok())
+            .set_max_number_of_messages(limit.try_into().ok())
             .set_receive_request_attempt_id(attempt)
             .wait_time_seconds(seconds(wait))
             // Stated, so that a change of the queue cannot shorten the lease unnoticed.
@@ -104,7 +104,7 @@ impl Queue {
             .customize()
             .config_override(Config::builder().timeout_config(limits.build()));
         match request.send().await {
-            Ok(answer) => Ok(answer.messages.unwrap_or_default()),
+            Ok(response) => Ok(response.messages.unwrap_or_default()),
             Err(error) => Err(format!(
                 "receiving from `{}` failed ({})",
                 self.url,

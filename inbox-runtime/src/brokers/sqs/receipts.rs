@@ -7,13 +7,13 @@ use aws_sdk_sqs::types::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::broker::{Failure, answer};
-use super::queue::{ANSWER_LIMIT, LONGEST_VISIBILITY, Queue, seconds};
+use super::broker::{Failure, entry_result};
+use super::queue::{MAX_VISIBILITY, Queue, RESPONSE_TIMEOUT, seconds};
 
 /// Between the tries of an entry.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 
-pub(super) type Answers = Vec<Result<(), Failure>>;
+pub(super) type EntryResults = Vec<Result<(), Failure>>;
 
 /// One receive of a message.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub(super) struct Receipt {
 }
 
 impl Queue {
-    pub(super) async fn delete(&self, receipts: Vec<Receipt>) -> Result<Answers, Failure> {
+    pub(super) async fn delete(&self, receipts: Vec<Receipt>) -> Result<EntryResults, Failure> {
         let ids = 0..receipts.len();
         let mut request = self.sqs.client.delete_message_batch().queue_url(&self.url);
         for (id, receipt) in receipts.into_iter().enumerate() {
@@ -36,12 +36,15 @@ impl Queue {
         }
         let output = request.send().await?;
         let done = output.successful.iter().map(|entry| entry.id());
-        let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
-        Ok(answers.collect())
+        let results = ids.map(|id| entry_result(&id.to_string(), done.clone(), &output.failed));
+        Ok(results.collect())
     }
 
     /// Makes each message visible after its time, counted from now.
-    pub(super) async fn hide(&self, changes: Vec<(Receipt, Duration)>) -> Result<Answers, Failure> {
+    pub(super) async fn hide(
+        &self,
+        changes: Vec<(Receipt, Duration)>,
+    ) -> Result<EntryResults, Failure> {
         let ids = 0..changes.len();
         let request = self.sqs.client.change_message_visibility_batch();
         let mut request = request.queue_url(&self.url);
@@ -54,39 +57,39 @@ impl Queue {
         }
         let output = request.send().await?;
         let done = output.successful.iter().map(|entry| entry.id());
-        let answers = ids.map(|id| answer(&id.to_string(), done.clone(), &output.failed));
-        Ok(answers.collect())
+        let results = ids.map(|id| entry_result(&id.to_string(), done.clone(), &output.failed));
+        Ok(results.collect())
     }
 }
 
 /// SQS refuses a time that ends beyond its limit, instead of granting what is left. Its clock started before ours.
 fn visibility(wanted: Duration, age: Duration) -> i32 {
-    let left = LONGEST_VISIBILITY.saturating_sub(age + Duration::from_mins(1));
+    let left = MAX_VISIBILITY.saturating_sub(age + Duration::from_mins(1));
     seconds(wanted.min(left))
 }
 
 /// Sends one batch, and again those of its entries that failed through no fault of their own. The client never does
 /// that, because to it the request has succeeded.
-pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<Answers, Failure>>>(
+pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<EntryResults, Failure>>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
-) -> Answers {
-    let mut answers = vec![Ok(()); entries.len()];
+) -> EntryResults {
+    let mut results = vec![Ok(()); entries.len()];
     let mut open: Vec<usize> = (0..entries.len()).collect();
-    let mut pauses = PAUSES.into_iter();
+    let mut pauses = RETRY_DELAYS.into_iter();
     loop {
         let batch = open.iter().map(|&place| entries[place].clone()).collect();
-        let latest = timeout(ANSWER_LIMIT, send(batch))
+        let latest = timeout(RESPONSE_TIMEOUT, send(batch))
             .await
-            .unwrap_or_else(|_| Err(Failure::unanswered(ANSWER_LIMIT)))
+            .unwrap_or_else(|_| Err(Failure::timed_out(RESPONSE_TIMEOUT)))
             .unwrap_or_else(|failure| vec![Err(failure); open.len()]);
-        for (&place, answer) in open.iter().zip(latest) {
-            answers[place] = answer;
+        for (&place, result) in open.iter().zip(latest) {
+            results[place] = result;
         }
-        open.retain(|&place| matches!(&answers[place], Err(failure) if !failure.is_final));
+        open.retain(|&place| matches!(&results[place], Err(failure) if !failure.is_final));
         match pauses.next() {
             Some(pause) if !open.is_empty() => sleep(pause).await,
-            _ => return answers,
+            _ => return results,
         }
     }
 }

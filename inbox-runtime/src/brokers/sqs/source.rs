@@ -11,17 +11,17 @@ use inbox_core::{
 
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
-use super::message::{MESSAGE_ID, Reading};
-use super::queue::{LONGEST_VISIBILITY, MAX_RETENTION, Queue};
+use super::message::{MESSAGE_ID, ReadOptions};
+use super::queue::{MAX_RETENTION, MAX_VISIBILITY, Queue};
 use crate::brokers::common::{id_options, sole_reader};
 
-const LONGEST_WAIT: Duration = Duration::from_secs(20);
+const MAX_WAIT: Duration = Duration::from_secs(20);
 
 /// Longer delays are parked: in SQS a message ages towards its deletion, and holds up its group.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
 /// After so many receives the runtime hands a failed message back no more, whatever its `max_attempts`.
-const MOST_RECEIVES: u32 = 5;
+const MAX_RECEIVES: u32 = 5;
 
 /// A standard or FIFO queue of SQS as a source of messages; made by [`Sqs::queue`].
 ///
@@ -68,7 +68,7 @@ const MOST_RECEIVES: u32 = 5;
 pub struct SqsSource {
     queue: Queue,
     id_sources: Vec<IdSource>,
-    reading: Reading,
+    read_options: ReadOptions,
     wait: Duration,
     visibility: Option<Duration>,
     is_extended: bool,
@@ -86,8 +86,8 @@ impl Sqs {
                 IdSource::CloudEvents,
                 IdSource::Header(MESSAGE_ID.to_owned()),
             ],
-            reading: Reading::default(),
-            wait: LONGEST_WAIT,
+            read_options: ReadOptions::default(),
+            wait: MAX_WAIT,
             visibility: None,
             is_extended: true,
         }
@@ -101,14 +101,14 @@ impl SqsSource {
     /// retry, a second copy from SNS and a message moved back from the dead-letter queue are **processed again**.
     #[must_use]
     pub fn id_from_sqs(mut self) -> Self {
-        self.reading.takes_id_of_sqs = true;
+        self.read_options.takes_id_of_sqs = true;
         self.id_from([IdSource::Property])
     }
 
     /// Leaves notifications of SNS wrapped.
     #[must_use]
     pub const fn keep_sns_envelopes(mut self) -> Self {
-        self.reading.keeps_sns_envelopes = true;
+        self.read_options.keeps_sns_envelopes = true;
         self
     }
 
@@ -154,7 +154,10 @@ impl SqsSource {
     }
 
     /// How long a message can lie in the dead-letter queue, and what the whole window is then called.
-    async fn detour(&self, name: Option<&str>) -> Result<(Duration, &'static str), SourceError> {
+    async fn dead_letter_retention(
+        &self,
+        name: Option<&str>,
+    ) -> Result<(Duration, &'static str), SourceError> {
         let Some(name) = name else {
             return Ok((Duration::ZERO, "MessageRetentionPeriod"));
         };
@@ -195,29 +198,31 @@ impl Source for SqsSource {
                 "`{url}` is not the URL of a queue: give `Sqs::queue` one like `https://sqs.REGION.amazonaws.com/ACCOUNT/NAME`"
             ));
         }
-        for (option, time, longest) in [
-            ("wait_time", Some(self.wait), LONGEST_WAIT),
-            ("visibility_timeout", self.visibility, LONGEST_VISIBILITY),
+        for (option, time, max) in [
+            ("wait_time", Some(self.wait), MAX_WAIT),
+            ("visibility_timeout", self.visibility, MAX_VISIBILITY),
         ] {
-            if let Some(time) = time.filter(|time| time.as_secs() == 0 || *time > longest) {
+            if let Some(time) = time.filter(|time| time.as_secs() == 0 || *time > max) {
                 problems.push(format!(
-                    "{option}({time:?}) is out of range: give 1s to {longest:?}"
+                    "{option}({time:?}) is out of range: give 1s to {max:?}"
                 ));
             }
         }
         problems
     }
 
-    async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let settings = self.queue.settings().await?;
-        let (detour, setting) = self.detour(settings.dead_letter_queue.as_deref()).await?;
+        let (dead_letter_retention, setting) = self
+            .dead_letter_retention(settings.dead_letter_queue.as_deref())
+            .await?;
         let visibility = self.visibility.unwrap_or(settings.visibility);
         let mut capabilities = self
             .capabilities_with(Some(visibility))
-            .redelivery_window(settings.retention.saturating_add(detour))
+            .redelivery_window(settings.retention.saturating_add(dead_letter_retention))
             .redelivery_setting(setting);
-        capabilities.settle_window.get_or_insert(LONGEST_VISIBILITY);
-        capabilities.largest_payload = settings.largest_message;
+        capabilities.settle_window.get_or_insert(MAX_VISIBILITY);
+        capabilities.max_payload = settings.max_message_bytes;
         if settings.retention < Duration::from_hours(1) {
             // A message could expire while it waits for its next attempt.
             capabilities.max_delay = None;
@@ -231,7 +236,7 @@ impl Source for SqsSource {
                     .to_owned(),
             );
         }
-        let attempts = u64::from(needs.most_attempts.min(MOST_RECEIVES));
+        let attempts = u64::from(limits.max_attempts.min(MAX_RECEIVES));
         if let Some(count) = settings
             .max_receive_count
             .filter(|count| *count <= attempts)
@@ -251,7 +256,7 @@ impl Source for SqsSource {
         };
         Ok(assignment::open(
             self.queue.clone(),
-            self.reading,
+            self.read_options,
             self.wait,
             visibility,
             self.is_extended,

@@ -1,4 +1,4 @@
-//! Requests that wait for their verdict, and the assignments that deliver them.
+//! Requests that wait for their disposition, and the assignments that deliver them.
 //!
 //! A request is here exactly as long as its peer waits, so nothing piles up while the runtime stands still.
 
@@ -17,7 +17,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::brokers::common::{lock, next_token};
 
 /// How long a request waits for the source to open: server and inbox start side by side.
-const OPENING: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Outcome = (Disposition, Option<Reply>);
 
@@ -45,7 +45,7 @@ struct Delivered {
 }
 
 impl Requests {
-    /// Waits for the verdict; `None` if no assignment is there to give one. Dropping the future voids the delivery.
+    /// Waits for the disposition; `None` if no assignment is there to give one. Dropping the future voids the delivery.
     pub(super) async fn submit(&self, envelope: Envelope) -> Option<Outcome> {
         let (peer, mut outcome) = oneshot::channel();
         let (waiting, is_open) = {
@@ -62,7 +62,7 @@ impl Requests {
         };
         self.arrived.notify_waiters();
         if !is_open {
-            if let Ok(outcome) = tokio::time::timeout(OPENING, &mut outcome).await {
+            if let Ok(outcome) = tokio::time::timeout(OPEN_TIMEOUT, &mut outcome).await {
                 return outcome.ok();
             }
             let mut state = lock(&self.state);
@@ -80,7 +80,7 @@ impl Requests {
             slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
         });
         Assignment {
-            deliveries: Box::new(Taker(Arc::clone(&session))),
+            deliveries: Box::new(WebhookDeliveries(Arc::clone(&session))),
             settle: session,
         }
     }
@@ -100,9 +100,9 @@ impl Drop for Waiting<'_> {
     }
 }
 
-struct Taker(Arc<Session>);
+struct WebhookDeliveries(Arc<Session>);
 
-impl Taker {
+impl WebhookDeliveries {
     fn close(&mut self) {
         let Session { requests, slots } = &*self.0;
         if slots.is_closed() {
@@ -118,7 +118,7 @@ impl Taker {
 }
 
 #[async_trait]
-impl Deliveries for Taker {
+impl Deliveries for WebhookDeliveries {
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
         let Session { requests, slots } = &*self.0;
         let Ok(slot) = Arc::clone(slots).acquire_owned().await else {
@@ -146,7 +146,7 @@ impl Deliveries for Taker {
     }
 }
 
-impl Drop for Taker {
+impl Drop for WebhookDeliveries {
     fn drop(&mut self) {
         self.close();
     }
@@ -163,7 +163,7 @@ impl Session {
         Arc::ptr_eq(request.slot.semaphore(), &self.slots)
     }
 
-    fn settle_one(&self, number: u64, verdict: Disposition) -> Result<(), SettleError> {
+    fn settle_one(&self, number: u64, disposition: Disposition) -> Result<(), SettleError> {
         let mut state = lock(&self.requests.state);
         let is_foreign = state
             .delivered
@@ -176,7 +176,7 @@ impl Session {
         drop(state);
         // That a peer has left is ordinary, and leaves nothing to do.
         if let Some(request) = request {
-            let _ = request.peer.send((verdict, request.reply));
+            let _ = request.peer.send((disposition, request.reply));
         }
         Ok(())
     }
@@ -186,11 +186,11 @@ impl Session {
 impl Settle for Session {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
-        verdicts
+        dispositions
             .into_iter()
-            .map(|(token, verdict)| self.settle_one(token.number(), verdict))
+            .map(|(token, disposition)| self.settle_one(token.number(), disposition))
             .collect()
     }
 

@@ -6,7 +6,7 @@ use axum::http::uri::PathAndQuery;
 use inbox_core::Envelope;
 use sha2::{Digest as _, Sha256};
 
-use super::response::Refusal;
+use super::response::Rejection;
 
 /// The header in which the handler of an idempotent endpoint finds the caller's name. A client cannot set it.
 pub const CALLER: &str = "inbox-caller";
@@ -15,18 +15,18 @@ pub const CALLER: &str = "inbox-caller";
 /// `/v1/accounts/7/payments?notify=1`. A client cannot set it.
 pub const PATH: &str = "inbox-path";
 
-const LONGEST_KEY: usize = 255;
+const MAX_KEY_BYTES: usize = 255;
 
 /// An envelope with id, type, [`CALLER`] and [`PATH`].
-pub(super) fn identify(request: &Parts, caller: Option<String>) -> Result<Envelope, Refusal> {
+pub(super) fn identify(request: &Parts, caller: Option<String>) -> Result<Envelope, Rejection> {
     let Some(caller) = caller.filter(|name| !name.is_empty()) else {
-        return Err(Refusal::new(
+        return Err(Rejection::new(
             StatusCode::UNAUTHORIZED,
             "the caller is not known",
         ));
     };
     let key = key(request).ok_or_else(|| {
-        Refusal::invalid(format!("send one header `Idempotency-Key` with 1 to {LONGEST_KEY} ASCII characters, such as a UUID"))
+        Rejection::invalid(format!("send one header `Idempotency-Key` with 1 to {MAX_KEY_BYTES} ASCII characters, such as a UUID"))
     })?;
     let method = request.method.as_str();
     let path = request
@@ -54,7 +54,7 @@ fn key(request: &Parts) -> Option<String> {
         Some(rest) => unquoted(rest)?,
         None => text.to_owned(),
     };
-    let is_usable = !key.trim().is_empty() && key.len() <= LONGEST_KEY;
+    let is_usable = !key.trim().is_empty() && key.len() <= MAX_KEY_BYTES;
     (is_usable && values.next().is_none()).then_some(key)
 }
 

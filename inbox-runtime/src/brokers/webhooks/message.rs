@@ -7,7 +7,7 @@ use bytes::Bytes;
 use inbox_core::{CONTENT_ENCODING, Envelope};
 
 use super::client;
-use super::response::Refusal;
+use super::response::Rejection;
 use super::scheme::{Scheme, copy_headers, header};
 use super::settings::{Access, Settings, TypeFrom};
 use crate::brokers::common::property;
@@ -16,7 +16,7 @@ pub(super) fn envelope(
     settings: &Settings,
     request: &Parts,
     body: Bytes,
-) -> Result<Envelope, Refusal> {
+) -> Result<Envelope, Rejection> {
     let mut sent = Envelope::new(body);
     copy_headers(request, &mut sent, |name| name == CONTENT_ENCODING);
     let mut envelope = match &settings.access {
@@ -52,7 +52,7 @@ fn verified(
     request: &Parts,
     mut sent: Envelope,
     limit: usize,
-) -> Result<Envelope, Refusal> {
+) -> Result<Envelope, Rejection> {
     if scheme.signs_inflated() {
         sent = Envelope::new(inflated(&sent, limit)?);
     }
@@ -61,7 +61,7 @@ fn verified(
     Ok(sent)
 }
 
-fn inflated(sent: &Envelope, limit: usize) -> Result<Bytes, Refusal> {
+fn inflated(sent: &Envelope, limit: usize) -> Result<Bytes, Rejection> {
     Ok(match sent.inflated(limit)? {
         Cow::Borrowed(_) => sent.payload.clone(),
         Cow::Owned(bytes) => bytes.into(),

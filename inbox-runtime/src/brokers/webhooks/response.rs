@@ -11,14 +11,14 @@ use inbox_core::{Disposition, Peer, Reply, UnreadablePayload};
 use super::scheme::BadSignature;
 
 /// Why a request was not taken, sent as `application/problem+json` (RFC 9457).
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     pub(super) status: StatusCode,
     /// It is logged, so it quotes nothing of the request.
     pub(super) detail: String,
     retry_after: Option<Duration>,
 }
 
-impl Refusal {
+impl Rejection {
     pub(super) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self {
             status,
@@ -41,13 +41,13 @@ impl Refusal {
     }
 }
 
-impl From<BadSignature> for Refusal {
+impl From<BadSignature> for Rejection {
     fn from(why: BadSignature) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, why.to_string())
     }
 }
 
-impl From<UnreadablePayload> for Refusal {
+impl From<UnreadablePayload> for Rejection {
     fn from(why: UnreadablePayload) -> Self {
         let status = if why.is_too_large() {
             StatusCode::PAYLOAD_TOO_LARGE
@@ -58,7 +58,7 @@ impl From<UnreadablePayload> for Refusal {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         let problem = serde_json::json!({
             "status": self.status.as_u16(),
@@ -77,34 +77,35 @@ impl IntoResponse for Refusal {
 }
 
 /// The response to a request that the runtime has settled. Only an ack can make it a success.
-pub(super) fn settled(peer: Peer, verdict: Disposition, reply: Option<Reply>) -> Response {
-    let delay = match (verdict, &reply) {
-        (Disposition::Ack, Some(Reply::Response(answer))) => return answered(answer),
+pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>) -> Response {
+    let delay = match (disposition, &reply) {
+        (Disposition::Ack, Some(Reply::Response(answer))) => return to_http(answer),
         (Disposition::Ack, _) => return StatusCode::OK.into_response(),
         (Disposition::Nack { delay: Some(delay) }, _) => delay,
         _ => Duration::ZERO,
     };
     let refusal = match reply {
-        Some(Reply::Invalid(why)) => Refusal::invalid(why),
-        Some(Reply::Rejected) => Refusal::invalid("the request was rejected"),
-        Some(Reply::OtherPayload) => Refusal::new(
+        Some(Reply::Invalid(why)) => Rejection::invalid(why),
+        Some(Reply::Rejected) => Rejection::invalid("the request was rejected"),
+        Some(Reply::OtherPayload) => Rejection::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "this `Idempotency-Key` was used with another body",
         ),
-        Some(Reply::InProgress) if peer == Peer::Client => Refusal::new(
+        Some(Reply::InProgress) if peer == Peer::Client => Rejection::new(
             StatusCode::CONFLICT,
             "a request with this `Idempotency-Key` is in progress",
         )
         .retry_after(delay),
         Some(Reply::Failed) => {
-            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the request failed").retry_after(delay)
+            Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "the request failed")
+                .retry_after(delay)
         }
-        _ => Refusal::unavailable("the request cannot be processed now").retry_after(delay),
+        _ => Rejection::unavailable("the request cannot be processed now").retry_after(delay),
     };
     refusal.into_response()
 }
 
-fn answered(answer: &inbox_core::Response) -> Response {
+fn to_http(answer: &inbox_core::Response) -> Response {
     let mut response = Response::builder().status(answer.status);
     for (name, value) in answer.headers.iter() {
         // The server frames the body: a wrong length would garble the connection.
@@ -117,7 +118,7 @@ fn answered(answer: &inbox_core::Response) -> Response {
         Err(_) => {
             let detail = "the request was processed, but the status or a header of its answer is not valid HTTP";
             tracing::error!(?answer, "{detail}");
-            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
+            Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
         }
     }
 }

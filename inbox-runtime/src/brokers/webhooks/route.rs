@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::assignment::Requests;
 use super::message;
-use super::response::{self, Refusal};
+use super::response::{self, Rejection};
 use super::settings::Settings;
 use crate::brokers::common::lock;
 
@@ -23,7 +23,7 @@ use crate::brokers::common::lock;
 const SMALL_BODY: usize = 64 << 10;
 
 /// What a waiting request counts as at least, which bounds their number.
-const LEAST_WEIGHT: usize = 16 << 10;
+const MIN_WEIGHT: usize = 16 << 10;
 
 const BETWEEN_WARNINGS: Duration = Duration::from_mins(1);
 
@@ -54,14 +54,14 @@ struct Route {
     requests: Arc<Requests>,
     /// Room, in bytes, for bodies that are not verified yet.
     arriving: Semaphore,
-    /// Room, in bytes, for requests that wait for their verdict.
+    /// Room, in bytes, for requests that wait for their disposition.
     waiting: Semaphore,
     /// The recent ones.
     warnings: Mutex<Vec<(StatusCode, Instant)>>,
 }
 
 impl Route {
-    async fn receive(&self, request: Request) -> Result<Response, Refusal> {
+    async fn receive(&self, request: Request) -> Result<Response, Rejection> {
         let settings = &self.settings;
         let (mut request, body) = request.into_parts();
         if let Some(OriginalUri(whole)) = request.extensions.get() {
@@ -69,23 +69,27 @@ impl Route {
         }
         let body = timeout(settings.body_timeout, self.read(body))
             .await
-            .map_err(|_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body came too slowly"))??;
+            .map_err(|_| {
+                Rejection::new(StatusCode::REQUEST_TIMEOUT, "the body came too slowly")
+            })??;
         let envelope = message::envelope(settings, &request, body)?;
 
-        let weight = envelope.payload.len().max(LEAST_WEIGHT);
+        let weight = envelope.payload.len().max(MIN_WEIGHT);
         let _room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
-        let (verdict, reply) = timeout(settings.deadline, self.requests.submit(envelope))
+        let (disposition, reply) = timeout(settings.deadline, self.requests.submit(envelope))
             .await
-            .map_err(|_| Refusal::unavailable("the request was not finished within the deadline"))?
-            .ok_or_else(|| Refusal::unavailable("the inbox is not running"))?;
-        Ok(response::settled(settings.peer(), verdict, reply))
+            .map_err(|_| {
+                Rejection::unavailable("the request was not finished within the deadline")
+            })?
+            .ok_or_else(|| Rejection::unavailable("the inbox is not running"))?;
+        Ok(response::settled(settings.peer(), disposition, reply))
     }
 
     /// Takes room for the bytes that have come, not for those that are announced.
-    async fn read(&self, mut body: Body) -> Result<Bytes, Refusal> {
+    async fn read(&self, mut body: Body) -> Result<Bytes, Rejection> {
         let limit = self.settings.max_body;
         let too_large = || {
-            Refusal::new(
+            Rejection::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("the body has more than {limit} bytes"),
             )
@@ -95,7 +99,7 @@ impl Route {
         }
         let (mut bytes, mut room) = (Vec::new(), reserve(&self.arriving, 0)?);
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Refusal::invalid("the body broke off"))?;
+            let frame = frame.map_err(|_| Rejection::invalid("the body broke off"))?;
             let data = frame.into_data().unwrap_or_default();
             let length = bytes.len() + data.len();
             if length > limit {
@@ -110,13 +114,13 @@ impl Route {
     }
 
     /// Warns once a minute per status: a wrong secret must be seen, and a stranger must not fill the log.
-    fn refuse(&self, refusal: Refusal) -> Response {
+    fn refuse(&self, refusal: Rejection) -> Response {
         let (path, status, why) = (
             &self.settings.path,
             refusal.status.as_u16(),
             &refusal.detail,
         );
-        if self.is_news(refusal.status) {
+        if self.should_log(refusal.status) {
             tracing::warn!(path, status, why, "a request was refused");
         } else {
             tracing::debug!(path, status, why, "a request was refused");
@@ -124,18 +128,18 @@ impl Route {
         refusal.into_response()
     }
 
-    fn is_news(&self, status: StatusCode) -> bool {
+    fn should_log(&self, status: StatusCode) -> bool {
         let mut warnings = lock(&self.warnings);
         warnings.retain(|(_, at)| at.elapsed() < BETWEEN_WARNINGS);
-        let is_news = warnings.iter().all(|(other, _)| *other != status);
-        if is_news {
+        let should_log = warnings.iter().all(|(other, _)| *other != status);
+        if should_log {
             warnings.push((status, Instant::now()));
         }
-        is_news
+        should_log
     }
 }
 
-fn reserve(room: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Refusal> {
+fn reserve(room: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Rejection> {
     room.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX))
-        .map_err(|_| Refusal::unavailable("too many requests are waiting"))
+        .map_err(|_| Rejection::unavailable("too many requests are waiting"))
 }

@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-const MOST_CONNECTIONS: usize = 4096;
-const LARGEST_HEAD: usize = 64 << 10;
+const MAX_CONNECTIONS: usize = 4096;
+const MAX_HEAD_BYTES: usize = 64 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-const GRACE: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER: Duration = Duration::from_secs(2);
 const AFTER_ACCEPT_ERROR: Duration = Duration::from_secs(1);
 
@@ -43,12 +43,12 @@ pub async fn serve(listener: TcpListener, router: Router, shutdown: impl Future<
     drop(listener);
     closing.cancel();
     let all_ended = async { while connections.join_next().await.is_some() {} };
-    let _ = timeout(GRACE, all_ended).await;
+    let _ = timeout(SHUTDOWN_TIMEOUT, all_ended).await;
 }
 
 async fn accept(listener: &TcpListener, connections: &mut JoinSet<()>) -> TcpStream {
     while connections.try_join_next().is_some() {}
-    if connections.len() >= MOST_CONNECTIONS {
+    if connections.len() >= MAX_CONNECTIONS {
         connections.join_next().await;
     }
     loop {
@@ -80,7 +80,7 @@ pub(super) async fn converse(
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
-            .max_buf_size(LARGEST_HEAD)
+            .max_buf_size(MAX_HEAD_BYTES)
             .serve_connection(TokioIo::new(&mut stream), TowerToHyperService::new(router));
         let mut connection = pin!(connection);
         match closing.run_until_cancelled(&mut connection).await {

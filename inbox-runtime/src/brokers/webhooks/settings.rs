@@ -11,7 +11,7 @@ use inbox_core::{IdSource, Peer};
 use super::scheme::Scheme;
 
 /// axum's router panics beyond this.
-const MOST_CAPTURES: usize = 25;
+const MAX_CAPTURES: usize = 25;
 
 type NameCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
@@ -103,7 +103,7 @@ impl Settings {
         let path = &self.path;
         path.starts_with('/')
             && path.split('/').all(is_valid)
-            && path.matches('{').count() <= MOST_CAPTURES
+            && path.matches('{').count() <= MAX_CAPTURES
     }
 
     pub(super) fn problems(&self) -> Vec<String> {

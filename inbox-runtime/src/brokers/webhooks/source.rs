@@ -191,7 +191,7 @@ impl Source for Webhook {
             .counts_nacks(false)
             .redelivery_window(self.settings.redelivery_window)
             .redelivery_setting("Webhook::redelivery_window")
-            .largest_payload(self.settings.max_body as u64)
+            .max_payload(self.settings.max_body as u64)
     }
 
     fn id_sources(&self) -> Vec<IdSource> {

@@ -56,17 +56,25 @@ impl Scene {
         }
     }
 
-    fn verdicts(&mut self, verdicts: &[(usize, Disposition)]) -> Vec<(SettleToken, Disposition)> {
-        let verdicts = verdicts.iter();
-        verdicts
-            .map(|(n, verdict)| (self.tokens[n - 1].take().expect("settled once"), *verdict))
+    fn dispositions(
+        &mut self,
+        dispositions: &[(usize, Disposition)],
+    ) -> Vec<(SettleToken, Disposition)> {
+        let dispositions = dispositions.iter();
+        dispositions
+            .map(|(n, disposition)| {
+                (
+                    self.tokens[n - 1].take().expect("settled once"),
+                    *disposition,
+                )
+            })
             .collect()
     }
 
-    async fn settle(&mut self, verdicts: &[(usize, Disposition)], expected: &[SettleFrame]) {
-        let asked = self.verdicts(verdicts);
+    async fn settle(&mut self, dispositions: &[(usize, Disposition)], expected: &[SettleFrame]) {
+        let asked = self.dispositions(dispositions);
         let answers = self.assignment.settle.settle(asked).await;
-        assert_eq!(answers.len(), verdicts.len());
+        assert_eq!(answers.len(), dispositions.len());
         for answer in answers {
             answer.unwrap();
         }
@@ -163,7 +171,7 @@ async fn work_that_ends_out_of_order_is_acked_once_each() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     let mut scene = Scene::with(4).await;
-    let old = scene.verdicts(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
+    let old = scene.dispositions(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
     scene.tap.cut();
     let lost = Arc::clone(&scene.assignment.settle);
     eventually("the loss is known", || async { lost.is_gone() }).await;
@@ -177,7 +185,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     for settle in [&lost, &assignment.settle] {
         let numbers = old
             .iter()
-            .map(|(token, verdict)| (SettleToken::new(token.number()), *verdict));
+            .map(|(token, disposition)| (SettleToken::new(token.number()), *disposition));
         for answer in settle.settle(numbers.collect()).await {
             assert!(matches!(answer, Err(SettleError::Gone)), "{answer:?}");
         }
@@ -216,7 +224,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
             .collect();
         n += together;
         let worker = n % WORKERS;
-        calls[worker].push(scene.verdicts(&asked));
+        calls[worker].push(scene.dispositions(&asked));
     }
     let settle: Arc<dyn Settle> = Arc::clone(&scene.assignment.settle);
     let mut workers = tokio::task::JoinSet::new();

@@ -328,9 +328,9 @@ async fn never_more_than_the_prefetch_is_delivered_and_unsettled() {
     topic.until_committed().await;
     running.stop().await;
     assert!(
-        record.most_outstanding() <= 5,
+        record.max_outstanding() <= 5,
         "{}",
-        record.most_outstanding()
+        record.max_outstanding()
     );
     assert_eq!(sandbox.ledger_total().await, 30);
 }
@@ -358,7 +358,7 @@ async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
         record.deliveries("tedious") + other_record.deliveries("tedious"),
         1
     );
-    assert!(record.void_settles().is_empty() && other_record.void_settles().is_empty());
+    assert!(record.failed_settles().is_empty() && other_record.failed_settles().is_empty());
     sandbox.assert_stored_once("tedious").await;
     sandbox.assert_stored_once("m-1").await;
 }
@@ -413,7 +413,7 @@ async fn a_partition_that_moves_away_is_committed_first_and_nothing_of_it_comes_
         topic.until_committed().await;
         one.stop().await;
         other.stop().await;
-        assert!(record.void_settles().is_empty(), "{strategy}");
+        assert!(record.failed_settles().is_empty(), "{strategy}");
         assert_eq!(other_record.acks().len(), 1, "{strategy}");
         for id in ["slow-0", "m-0", "slow-1", "m-1", "after-0", "after-1"] {
             let deliveries = record.deliveries(id) + other_record.deliveries(id);
@@ -458,7 +458,7 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
     assert_eq!(topic.committed().await, [0]);
     scene.pass(1);
     eventually("the first one may not settle it", || async {
-        record.void_settles() == ["slow-0"]
+        record.failed_settles() == ["slow-0"]
     })
     .await;
     topic.until_committed().await;
@@ -691,7 +691,7 @@ async fn a_commit_that_the_broker_refuses_is_sent_again() {
     let source = topic
         .source()
         .redelivery_window(Duration::from_secs(60))
-        .largest_payload(1_000_000)
+        .max_payload(1_000_000)
         .set("partition.assignment.strategy", "range");
     let (builder, record) = inbox(&sandbox, &scene, source);
     let running = Running::start(builder.build().await.unwrap());
@@ -768,10 +768,10 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
         tokens.push(assignment.deliveries.next().await.unwrap().unwrap().token);
     }
     let nack = Disposition::Nack { delay: None };
-    let verdicts = [Disposition::Ack, nack, Disposition::Ack];
+    let dispositions = [Disposition::Ack, nack, Disposition::Ack];
     let answers = assignment
         .settle
-        .settle(tokens.into_iter().zip(verdicts).collect())
+        .settle(tokens.into_iter().zip(dispositions).collect())
         .await;
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     let again = assignment.deliveries.next().await.unwrap().unwrap();
@@ -788,11 +788,11 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
         Some("m-3"),
         "nothing else comes again"
     );
-    let verdicts = vec![
+    let dispositions = vec![
         (again.token, Disposition::Ack),
         (new.token, Disposition::Ack),
     ];
-    assignment.settle.settle(verdicts).await;
+    assignment.settle.settle(dispositions).await;
     assignment.deliveries.stop().await;
     assert_eq!(topic.committed().await, [4]);
     assert!(assignment.settle.is_gone());

@@ -157,7 +157,7 @@ on_each_database! {
         eventually("the source is open again", || async { record.opened().1 == 2 }).await;
         scene.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
-        let void = record.void_settles();
+        let void = record.failed_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
         assert_eq!(void, ids[..void.len()], "only what was in flight may try to settle");
         for id in ids {
@@ -331,7 +331,7 @@ on_each_database! {
             most = most.max(stream.seen().await.unacked);
         }
         assert_eq!(most, 6, "by the server's own count");
-        assert_eq!(record.most_outstanding(), 6);
+        assert_eq!(record.max_outstanding(), 6);
         running.stop().await;
         stream.until_all_acked().await;
         assert_eq!(sandbox.ledger_total().await, 40);
@@ -868,7 +868,7 @@ async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
     assert_eq!(problems, [""; 0]);
     assert_eq!(capabilities.redelivery_window, Some(3 * day));
     assert_eq!(capabilities.settle_window, Some(7 * SECOND));
-    assert_eq!(capabilities.largest_payload, Some(2000));
+    assert_eq!(capabilities.max_payload, Some(2000));
     assert_eq!(
         stream
             .source()
@@ -882,7 +882,7 @@ async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
     let stream = TestStream::new(json!({})).await;
     let learned = stream.source().inspect(&needs).await.unwrap();
     assert_eq!(
-        learned.capabilities.largest_payload,
+        learned.capabilities.max_payload,
         Some(1024 * 1024),
         "the server's own limit"
     );

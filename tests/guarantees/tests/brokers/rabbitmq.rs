@@ -82,7 +82,7 @@ on_each_database! {
         scene.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let ids = ["slow-1", "m-2", "m-3", "m-4"];
-        let void = record.void_settles();
+        let void = record.failed_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
         assert_eq!(
             void,
@@ -220,7 +220,7 @@ on_each_database! {
         assert_eq!(queue.seen().await.ready, 6, "the others stay with the broker");
         scene.pass(10);
         eventually("all are acked", || async { record.acks().len() == 10 }).await;
-        assert_eq!(record.most_outstanding(), 4);
+        assert_eq!(record.max_outstanding(), 4);
         running.stop().await;
         assert_eq!(queue.left().await, 0);
         assert_eq!(sandbox.ledger_total().await, 10);

@@ -175,9 +175,9 @@ async fn nothing_comes(assignment: &mut Assignment) -> bool {
 async fn settle(
     assignment: &Assignment,
     token: SettleToken,
-    verdict: Disposition,
+    disposition: Disposition,
 ) -> Result<(), SettleError> {
-    let answers = assignment.settle.settle(vec![(token, verdict)]).await;
+    let answers = assignment.settle.settle(vec![(token, disposition)]).await;
     let [answer] = <[_; 1]>::try_from(answers).expect("one answer");
     answer
 }

@@ -62,11 +62,11 @@ async fn next(assignment: &mut Assignment) -> Delivery {
 async fn nack(source: &RabbitMqSource, times: usize) {
     let mut assignment = source.open(NonZeroUsize::MIN).await.unwrap();
     for _ in 0..times {
-        let verdict = (
+        let disposition = (
             next(&mut assignment).await.token,
             Disposition::Nack { delay: None },
         );
-        assignment.settle.settle(vec![verdict]).await;
+        assignment.settle.settle(vec![disposition]).await;
     }
 }
 
@@ -204,8 +204,8 @@ async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit
         let first = next(&mut assignment).await;
         assert_eq!(first.envelope.id.as_deref(), Some("m-1"));
         assignment.deliveries.stop().await;
-        let verdict = (first.token, Disposition::Nack { delay: None });
-        assignment.settle.settle(vec![verdict]).await;
+        let disposition = (first.token, Disposition::Nack { delay: None });
+        assignment.settle.settle(vec![disposition]).await;
         eventually("it is back", || async { queue.seen().await.ready == 2 }).await;
     }
 }

@@ -89,19 +89,19 @@ fn fail_first_entry(mut call: Call, code: &str) -> Value {
     answer
 }
 
-/// An assignment with a prefetch of `count`, and its first verdicts.
+/// An assignment with a prefetch of `count`, and its first dispositions.
 async fn take(
     source: SqsSource,
     count: usize,
-    verdict: Disposition,
+    disposition: Disposition,
 ) -> (Assignment, Vec<(SettleToken, Disposition)>) {
     let mut opened = source.open(count.try_into().unwrap()).await.unwrap();
-    let mut verdicts = Vec::new();
+    let mut dispositions = Vec::new();
     for _ in 0..count {
         let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
-        verdicts.push((next.unwrap().unwrap().token, verdict));
+        dispositions.push((next.unwrap().unwrap().token, disposition));
     }
-    (opened, verdicts)
+    (opened, dispositions)
 }
 
 async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
@@ -139,8 +139,8 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
     let later = Disposition::Nack {
         delay: Some(PATIENCE),
     };
-    let (opened, verdicts) = take(pretended(&meddler, "orders"), 12, later).await;
-    let answers = opened.settle.settle(verdicts).await;
+    let (opened, dispositions) = take(pretended(&meddler, "orders"), 12, later).await;
+    let answers = opened.settle.settle(dispositions).await;
     let failed: Vec<_> = (0..12).filter(|&n| answers[n].is_err()).collect();
     assert_eq!(failed, [10]);
     assert_eq!(sizes(&meddler, HIDE), [2, 10]);
@@ -243,8 +243,8 @@ async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
     })
     .await;
     let back = Disposition::Nack { delay: None };
-    let (opened, verdicts) = take(pretended(&meddler, "orders.fifo"), 2, back).await;
-    opened.settle.settle(verdicts).await;
+    let (opened, dispositions) = take(pretended(&meddler, "orders.fifo"), 2, back).await;
+    opened.settle.settle(dispositions).await;
     let echoed = &meddler.batches(HIDE)[0];
     assert_ne!(echoed[0]["ReceiptHandle"], echoed[1]["ReceiptHandle"]);
 }

@@ -22,7 +22,7 @@ impl Rig for Topic {
     type Source = KafkaSource;
 
     // A member that died is missed after six seconds, and a group is not shared out at once.
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const TIMEOUT: Duration = Duration::from_secs(120);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {

@@ -51,7 +51,7 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     type Source = RabbitMqSource;
 
     // By default the server looks for expired deliveries only once a minute.
-    const PATIENCE: Duration = Duration::from_secs(150);
+    const TIMEOUT: Duration = Duration::from_secs(150);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {

@@ -124,11 +124,11 @@ mod slow_fifo {
 
     on_fifo! {
         what_was_not_settled_comes_again: Unsettled,
-        what_is_handed_back_comes_again: HandedBack,
+        what_is_handed_back_comes_again: Nacked,
         a_lost_ack_bills_once: LostAck,
         a_failed_message_is_tried_again: Retried,
         poison_becomes_a_dead_letter: Poison,
-        a_shutdown_without_grace_loses_nothing: NoGrace,
+        a_shutdown_without_grace_loses_nothing: ImmediateShutdown,
         odd_ids_are_kept_apart: OddIds,
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Webhooks<const SECONDS: u64> {
 impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
     type Source = Webhook;
 
-    const PATIENCE: Duration = Duration::from_secs(SECONDS);
+    const TIMEOUT: Duration = Duration::from_secs(SECONDS);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         (ability == Ability::ShortWindow)

@@ -95,7 +95,7 @@ on_each_database! {
         assert_eq!(stopped.cut_off, 0);
         assert_eq!(stopped.handed_back, all - finished);
         let settled = broker.settled();
-        let acked = settled.iter().filter(|s| s.verdict == Disposition::Ack).count();
+        let acked = settled.iter().filter(|s| s.disposition == Disposition::Ack).count();
         assert_eq!((acked, settled.len()), (finished, all));
         assert_eq!(sandbox.ledger_total().await, acked as i64);
         assert_eq!(sandbox.claims_total().await, acked as i64);
@@ -113,7 +113,7 @@ on_each_database! {
         let most = PREFETCHED + if is_shared() { running_at_once } else { 0 };
         assert!((PREFETCHED..=most).contains(&stopped.handed_back), "{stopped:?}");
         assert!(took >= grace && took < grace + Duration::from_secs(5), "{took:?}");
-        assert!(broker.settled().iter().all(|s| s.verdict != Disposition::Ack));
+        assert!(broker.settled().iter().all(|s| s.disposition != Disposition::Ack));
         assert_eq!(sandbox.ledger_total().await, 0);
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.balance("acc-1").await, 0);
@@ -157,7 +157,7 @@ on_each_database! {
             tokio::time::sleep(Duration::from_millis(500)).await;
             assert_eq!(sandbox.ledger_rows("late").await, 0);
             // An ack follows a commit, and what is not acked is with the broker.
-            let acked = broker.settled().iter().filter(|s| s.verdict == Disposition::Ack).count();
+            let acked = broker.settled().iter().filter(|s| s.disposition == Disposition::Ack).count();
             assert!(sandbox.ledger_total().await >= acked as i64);
             assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
             Db::assert_clean(&sandbox.pool).await;

@@ -52,7 +52,7 @@ fn acks(broker: &MemoryBroker) -> usize {
     let settled = broker.settled();
     settled
         .iter()
-        .filter(|settled| settled.verdict == Disposition::Ack)
+        .filter(|settled| settled.disposition == Disposition::Ack)
         .count()
 }
 
@@ -69,7 +69,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     );
     assert_eq!(acks(broker), 1, "{settled:?}");
     assert_eq!(
-        settled.last().map(|last| last.verdict),
+        settled.last().map(|last| last.disposition),
         Some(Disposition::Ack),
         "{settled:?}"
     );
@@ -79,7 +79,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
 /// pass, as a duplicate: the session that found the claim cannot flush what a lost one committed.
 fn assert_acked_at_once(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
-    let verdicts: Vec<_> = settled.iter().map(|settled| settled.verdict).collect();
+    let verdicts: Vec<_> = settled.iter().map(|settled| settled.disposition).collect();
     assert_eq!(verdicts, [Disposition::Ack], "{settled:?}");
     let second_passes = u64::from(dispatch::acks_after_a_flush());
     assert_eq!(monitor.total().duplicates, second_passes);

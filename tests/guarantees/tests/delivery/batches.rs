@@ -176,7 +176,7 @@ impl<Db: TestDatabase> Ledger<Db> {
     fn acks(&self, id: &str) -> usize {
         let settled = self.broker.settled();
         let acks = settled.iter().filter(|settled| {
-            settled.message_id.as_deref() == Some(id) && settled.verdict == Disposition::Ack
+            settled.message_id.as_deref() == Some(id) && settled.disposition == Disposition::Ack
         });
         acks.count()
     }

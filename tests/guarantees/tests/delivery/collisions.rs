@@ -83,7 +83,9 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     running.stop().await;
     let settled = broker.settled();
     assert!(
-        settled.iter().all(|one| one.verdict == Disposition::Ack),
+        settled
+            .iter()
+            .all(|one| one.disposition == Disposition::Ack),
         "{settled:?}"
     );
 }

@@ -213,7 +213,7 @@ on_each_database! {
         assert!(sandbox.dead_letters().await.is_empty());
         let settled = broker.settled();
         assert_eq!(settled.len(), 1001);
-        assert!(settled.iter().all(|s| s.verdict == Disposition::Ack));
+        assert!(settled.iter().all(|s| s.disposition == Disposition::Ack));
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -240,7 +240,7 @@ on_each_database! {
         running.stop().await;
         let settled = broker.settled();
         assert_eq!(settled.len(), 1, "{settled:?}");
-        assert_eq!(settled[0].verdict, Disposition::Ack);
+        assert_eq!(settled[0].disposition, Disposition::Ack);
         assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
         assert_eq!(sandbox.dead_letters().await, ["rejected"]);
         sandbox.assert_stored_once("m-1").await;

@@ -79,10 +79,10 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.0.load(Ordering::SeqCst), 2, "the failed one and one other");
         let settled = broker.settled();
-        let handed_back: Vec<_> = settled.iter().filter(|s| s.verdict != Disposition::Ack).collect();
+        let handed_back: Vec<_> = settled.iter().filter(|s| s.disposition != Disposition::Ack).collect();
         assert_eq!(handed_back.len(), 1, "{settled:?}");
         assert!(
-            matches!(handed_back[0].verdict, Disposition::Nack { delay: Some(_) }),
+            matches!(handed_back[0].disposition, Disposition::Nack { delay: Some(_) }),
             "{handed_back:?}"
         );
         assert_eq!(settled.len(), 9, "eight copies, one of them twice: {settled:?}");
@@ -144,7 +144,7 @@ on_each_database! {
         }
         let settled = broker.settled();
         assert_eq!(settled.len(), 450);
-        assert!(settled.iter().all(|s| s.verdict == Disposition::Ack && s.delivery == 1));
+        assert!(settled.iter().all(|s| s.disposition == Disposition::Ack && s.delivery == 1));
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -133,7 +133,7 @@ on_each_database! {
             running.stop().await;
             let settled = broker.settled();
             assert_eq!(settled.len(), 4, "{settled:?}");
-            assert!(settled.iter().all(|s| s.verdict == Disposition::Ack), "{settled:?}");
+            assert!(settled.iter().all(|s| s.disposition == Disposition::Ack), "{settled:?}");
         }
         let mut reasons = sandbox.dead_letters().await;
         reasons.sort();
@@ -338,7 +338,7 @@ on_each_database! {
             ["m-1"]
         );
         assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await, [body.to_vec()]);
-        assert_eq!(broker.settled().last().unwrap().verdict, Disposition::Ack);
+        assert_eq!(broker.settled().last().unwrap().disposition, Disposition::Ack);
         assert_eq!(sandbox.ledger_total().await, 0);
     }
 

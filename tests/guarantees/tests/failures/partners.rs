@@ -173,7 +173,7 @@ async fn a_consumer_that_waits_for_its_partner_holds_up_no_other() {
         let acks = broker
             .settled()
             .into_iter()
-            .filter(|one| one.verdict == Disposition::Ack);
+            .filter(|one| one.disposition == Disposition::Ack);
         assert_eq!(acks.count(), workers);
     }
 }
@@ -200,7 +200,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
         partner.answers.store(true, SeqCst);
     });
     assert_eq!(sandbox.claims("m-1").await, 1);
-    let verdicts: Vec<_> = broker.settled().iter().map(|one| one.verdict).collect();
+    let verdicts: Vec<_> = broker.settled().iter().map(|one| one.disposition).collect();
     assert_eq!(verdicts, [Disposition::Nack { delay: None }]);
 }
 

@@ -79,7 +79,7 @@ impl Source for Asked {
 
     async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         assert_eq!(needs.max_timeout, Duration::from_secs(30));
-        assert_eq!(needs.most_attempts, 5);
+        assert_eq!(needs.max_attempts, 5);
         let answer = self.answer.lock().unwrap().clone();
         answer.ok_or_else(|| SourceError::new("nobody is there"))
     }
@@ -326,7 +326,7 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let build = |bytes| {
-            let capabilities = Capabilities::new().largest_payload(bytes);
+            let capabilities = Capabilities::new().max_payload(bytes);
             Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders").behave_as(capabilities))
                 .serve(charge::handler())

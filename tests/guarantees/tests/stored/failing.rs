@@ -28,7 +28,7 @@ on_each_database! {
         scene.run("UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'").await;
         scene.expect(&["created", "updated"]).await;
         assert_eq!(scene.sandbox.attempts("updated").await, 0, "success forgets the failures");
-        assert!(scene.broker.settled().iter().all(|settled| settled.verdict == Disposition::Ack));
+        assert!(scene.broker.settled().iter().all(|settled| settled.disposition == Disposition::Ack));
         running.stop().await;
     }
 

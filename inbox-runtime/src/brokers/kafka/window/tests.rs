@@ -68,8 +68,8 @@ fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
     window.settle(1, NACK);
     window.settle(2, Disposition::Ack);
     assert_eq!(done(&window), Some(1));
-    assert_eq!(window.take_handed_back(), Some(1));
-    assert_eq!(window.take_handed_back(), None);
+    assert_eq!(window.take_nacked(), Some(1));
+    assert_eq!(window.take_nacked(), None);
     assert_eq!(window.take(1), Taken::Again);
     for known in [1, 2, 3] {
         assert_eq!(window.take(known), Taken::Known, "{known}");
@@ -82,10 +82,10 @@ fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
 #[test]
 fn a_record_that_is_no_more_when_it_should_come_again_is_done() {
     let mut window = window(0..3);
-    for (offset, verdict) in [(0, Disposition::Ack), (1, NACK), (2, Disposition::Ack)] {
-        window.settle(offset, verdict);
+    for (offset, disposition) in [(0, Disposition::Ack), (1, NACK), (2, Disposition::Ack)] {
+        window.settle(offset, disposition);
     }
-    let offset = window.take_handed_back().unwrap();
+    let offset = window.take_nacked().unwrap();
     window.seek(offset);
     assert!(!window.is_past(1) && window.is_past(0));
     start(&mut window, 7);
@@ -261,24 +261,24 @@ fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
 #[test]
 fn a_full_window_waits_for_its_first_record_unless_that_is_gone() {
     for is_gone in [false, true] {
-        let mut window = window(0..LONGEST);
-        (1..LONGEST).for_each(|offset| window.settle(offset, Disposition::Ack));
+        let mut window = window(0..MAX_RECORDS);
+        (1..MAX_RECORDS).for_each(|offset| window.settle(offset, Disposition::Ack));
         window.on_committed(Checkpoint {
             offset: 0,
             started: i64::MAX,
         });
-        assert!(!window.may_start(LONGEST));
+        assert!(!window.may_start(MAX_RECORDS));
         assert!(!window.is_blocked(), "no commit would help");
 
         window.settle(0, NACK);
         window.seek(0);
         if is_gone {
-            window.may_start(LONGEST);
+            window.may_start(MAX_RECORDS);
         } else {
             assert!(window.may_start(0));
             assert_eq!(window.take(0), Taken::Again);
             window.settle(0, Disposition::Ack);
         }
-        assert!(window.may_start(LONGEST));
+        assert!(window.may_start(MAX_RECORDS));
     }
 }

@@ -23,7 +23,7 @@ async fn each_verdict_and_reply_has_its_response() {
         .header("location", "/7")
         .header("Content-Length", "9");
     let made = Some(Reply::Response(made.body("made")));
-    for (hook, verdict, reply, status, retry_after) in [
+    for (hook, disposition, reply, status, retry_after) in [
         (&sender, Disposition::Ack, None, 200, None),
         (&sender, back, None, 503, Some("1")),
         (&sender, later, None, 503, Some("3")),
@@ -48,7 +48,7 @@ async fn each_verdict_and_reply_has_its_response() {
         if let Some(reply) = reply {
             assignment.settle.reply(&token, reply);
         }
-        assignment.settle.settle(vec![(token, verdict)]).await;
+        assignment.settle.settle(vec![(token, disposition)]).await;
 
         let (head, body) = sent.await.unwrap().into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();

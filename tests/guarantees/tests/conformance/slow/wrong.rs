@@ -33,7 +33,7 @@ struct Wrong<const SECONDS: u64> {
 impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
     type Source = WrongSource;
 
-    const PATIENCE: Duration = Duration::from_secs(SECONDS);
+    const TIMEOUT: Duration = Duration::from_secs(SECONDS);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         (ability == Ability::Processes).then_some("the broker lives in one process")
@@ -159,10 +159,10 @@ struct Shared {
 }
 
 impl Shared {
-    async fn one(&self, number: u64, verdict: Disposition) -> Result<(), SettleError> {
+    async fn one(&self, number: u64, disposition: Disposition) -> Result<(), SettleError> {
         let answers = self
             .settle
-            .settle(vec![(SettleToken::new(number), verdict)]);
+            .settle(vec![(SettleToken::new(number), disposition)]);
         answers.await.pop().expect("an answer")
     }
 }
@@ -233,13 +233,13 @@ impl Deliveries for WrongDeliveries {
 impl Settle for Shared {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let mut answers = Vec::new();
-        for (token, verdict) in verdicts {
+        for (token, disposition) in dispositions {
             let number = token.number();
             let was_known = self.known.lock().unwrap().remove(&number);
-            let is_ack = verdict == Disposition::Ack;
+            let is_ack = disposition == Disposition::Ack;
             let answer = match self.fault {
                 Fault::AcksAtDelivery => Ok(()),
                 Fault::SettlesTenAtMost if answers.len() >= 10 => Ok(()),
@@ -254,7 +254,7 @@ impl Settle for Shared {
                     for earlier in known.into_iter().filter(|known| *known < number) {
                         let _ = self.one(earlier, Disposition::Ack).await;
                     }
-                    self.one(number, verdict).await
+                    self.one(number, disposition).await
                 }
                 Fault::AcksAnotherForWhatIsUnknown if !was_known => {
                     let oldest = self.known.lock().unwrap().iter().min().copied();
@@ -264,17 +264,17 @@ impl Settle for Shared {
                     }
                 }
                 Fault::IsContentWithAnyToken => {
-                    let _ = self.one(number, verdict).await;
+                    let _ = self.one(number, disposition).await;
                     Ok(())
                 }
                 Fault::CountsTokensAnew => {
                     let renamed = self.renamed.lock().unwrap().remove(&number);
                     match renamed {
-                        Some(number) => self.one(number, verdict).await,
+                        Some(number) => self.one(number, disposition).await,
                         None => Err(SettleError::Gone),
                     }
                 }
-                _ => self.one(number, verdict).await,
+                _ => self.one(number, disposition).await,
             };
             answers.push(answer);
         }
@@ -334,17 +334,17 @@ caught! {
     an_ack_at_delivery: AcksAtDelivery by
         Unsettled "`m-2` does not come",
         SuddenEnd "BeforeClaim: not within",
-        NoGrace "not within";
+        ImmediateShutdown "not within";
     acks_that_are_never_sent: NeverAcks by
         Unsettled "was acked and came again",
         AckAfterCommit "10 acks; there are",
         LostAck "not within",
         FanOut "not within";
     hand_backs_that_are_acks: DropsNacks by
-        HandedBack "`m-1` does not come",
+        Nacked "`m-1` does not come",
         Retried "not within",
         Poison "not within",
-        Grace "not within";
+        GracefulShutdown "not within";
     delays_that_are_ignored: IgnoresDelays by
         Delayed "what comes while `m-1` waits";
     repetitions_that_are_dropped: DropsRepetitions by
@@ -385,7 +385,7 @@ caught! {
     a_lease_that_is_only_stated: DoesNotExtend by
         Lease "was given to another one";
     answers_that_are_missing: AnswersOnce by
-        AnyOrder "1 answers to 3 verdicts";
+        AnyOrder "1 answers to 3 dispositions";
     acks_beyond_one_request_that_are_not_sent: SettlesTenAtMost by
         AnyOrder "messages left";
     what_is_left_behind_and_never_reclaimed: NeverReclaims by
@@ -397,7 +397,7 @@ caught! {
     a_200_before_the_commit: AcceptsAtOnce by
         Unsettled "`m-2` does not come";
     a_200_for_a_hand_back: AcceptsNacks by
-        HandedBack "`m-1` does not come";
+        Nacked "`m-1` does not come";
     a_200_without_an_id: AcceptsWhatIsInvalid by
         OddIds "refusals of what has no id: 0";
     a_503_without_an_id: PostponesWhatIsInvalid by

@@ -78,7 +78,7 @@ async fn start(sandbox: &Sandbox<Postgres>, broker: &MemoryBroker, script: Scrip
 fn acks(broker: &MemoryBroker) -> HashMap<String, usize> {
     let mut acks = HashMap::new();
     for settled in broker.settled() {
-        if settled.verdict == Disposition::Ack {
+        if settled.disposition == Disposition::Ack {
             *acks
                 .entry(settled.message_id.unwrap_or_default())
                 .or_default() += 1;

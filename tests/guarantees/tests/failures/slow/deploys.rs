@@ -239,7 +239,7 @@ async fn a_long_pause_does_not_use_up_the_deliveries_that_a_broker_allows() {
         shop.broker
             .settled()
             .iter()
-            .any(|settled| settled.verdict != Disposition::Ack)
+            .any(|settled| settled.disposition != Disposition::Ack)
     );
     assert_eq!(shop.sandbox.dead_letters().await.len(), PAUSE_AFTER + 1);
 }
