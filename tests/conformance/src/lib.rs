@@ -176,7 +176,7 @@
 //!
 //! // One test of each case, where the adapter's tests are.
 //! mod tiny {
-//!     use crate::*;
+//!     use super::*;
 //!     suite!(TinyRig);
 //! }
 //!
