@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::claim::{BY_KEY, ClaimKey, Counted, KEY_COLUMNS};
+use super::claim::{BY_KEY, ClaimKey, Counted};
 use super::dialect::Dialect;
 use crate::db::dead_letter::FailureText;
 
@@ -14,39 +14,21 @@ pub(crate) async fn record<Db: Dialect>(
     failure: Option<&FailureText>,
     starts: i8,
 ) -> sqlx::Result<Counted> {
-    let attempts = &Db::table_names(statements).attempts;
-    let failures = u8::from(failure.is_some());
-    let or_add = Db::on_conflict(
-        attempts,
-        KEY_COLUMNS,
-        &[
-            ("attempts", &format!("{attempts}.attempts + {failures}")),
-            (
-                "starts",
-                &format!("{}({attempts}.starts + {starts}, 0)", Db::GREATEST),
-            ),
-            (
-                "last_failure",
-                &format!("COALESCE($3, {attempts}.last_failure)"),
-            ),
-            ("last_failed_at", Db::CURRENT_TIME),
-        ],
-        "TRUE",
-    );
-    let insert = |returning: &str| {
-        key.query::<Db>(format!(
-            "INSERT INTO {attempts} ({KEY_COLUMNS}, attempts, starts, last_failure) \
-             VALUES ($1, $2, {failures}, {starts}, COALESCE($3, '')) {or_add} {returning}",
-            starts = starts.max(0),
-        ))
-        .text(failure.map(FailureText::as_str))
-    };
+    let upsert = Db::sql(statements).count_attempt.fill(&[
+        ("failures", if failure.is_some() { "1" } else { "0" }),
+        ("starts", &starts.to_string()),
+        ("first_starts", &starts.max(0).to_string()),
+    ]);
+    let upsert = key
+        .query::<Db>(upsert)
+        .text(failure.map(FailureText::as_str));
     let counts = if Db::HAS_RETURNING {
-        insert("RETURNING attempts, starts")
+        upsert
     } else {
-        insert("").execute(conn).await?;
+        upsert.execute(conn).await?;
         key.query(format!(
-            "SELECT attempts, starts FROM {attempts} WHERE {BY_KEY} {}",
+            "SELECT attempts, starts FROM {} WHERE {BY_KEY} {}",
+            Db::table_names(statements).attempts,
             Db::FOR_UPDATE
         ))
     };

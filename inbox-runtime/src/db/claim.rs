@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::{Envelope, MessageId, PayloadHash};
 
-use super::dialect::{Dialect, TableNames};
+use super::dialect::Dialect;
 use super::driver::{Driver, Query, Row};
 use super::session::Sessions;
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason, FailureText};
@@ -19,10 +19,6 @@ pub(super) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
 
 /// The condition for a stored or parked message that is still to be tried.
 pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
-
-/// The columns that a claim fills.
-pub(super) const CLAIM_COLUMNS: &str =
-    "message_id, consumer_name, message_type, correlation_id, payload_hash";
 
 /// The answer to claims that followed the end of another transaction, if they were made. Their error is theirs alone.
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<Claimed>>>;
@@ -97,6 +93,8 @@ pub(super) fn not_withdrawn() -> sqlx::Error {
 }
 
 /// The condition for a dead letter that keeps its message from running. Two reasons stand beside a claim instead.
+///
+/// The `sql` folder repeats this condition.
 pub(super) fn is_blocking() -> String {
     format!(
         "replayed_at IS NULL AND reason NOT IN ('{}', '{}')",
@@ -105,28 +103,7 @@ pub(super) fn is_blocking() -> String {
     )
 }
 
-/// The columns that tell what happened before to the message that `by_key` selects.
-///
-/// One that `is_leased` has a row. At SERIALIZABLE InnoDB would lock the gap before it for a look, and receipts would
-/// wait for the handler.
-pub(super) fn history_columns(tables: &TableNames, by_key: &str, is_leased: bool) -> String {
-    let messages = &tables.messages;
-    let has_row = if is_leased {
-        "1".to_owned()
-    } else {
-        format!("EXISTS (SELECT 1 FROM {messages} WHERE {by_key} AND {IS_OPEN})")
-    };
-    format!(
-        "(SELECT attempts FROM {attempts} WHERE {by_key}), \
-         (SELECT starts FROM {attempts} WHERE {by_key}), \
-         EXISTS (SELECT 1 FROM {dead_letters} WHERE {by_key} AND {is_blocking}), {has_row}",
-        attempts = tables.attempts,
-        dead_letters = tables.dead_letters,
-        is_blocking = is_blocking(),
-    )
-}
-
-/// A won claim, from a row that begins with [`history_columns`].
+/// A won claim, from a row that begins with its attempts, starts, and whether it is dead or parked.
 pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<Claimed> {
     let dead = row.flag(2)?.then_some(Kept::Dead);
     let parked = row.flag(3)?.then_some(Kept::Parked);

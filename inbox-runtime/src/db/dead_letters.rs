@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::attempts;
 use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
-use super::dialect::{Dialect, TableNames, count_up_to};
+use super::dialect::{Dialect, count_up_to};
 use super::driver::{Query, Row};
 use super::time::{microseconds, moment};
 use crate::db::dead_letter::{
@@ -198,32 +198,14 @@ pub trait DeadLetterStore: Dialect {
 impl<Db: Dialect> DeadLetterStore for Db {}
 
 fn insert<Db: Dialect>(statements: &Db::Statements, existing: ExistingEntry) -> String {
-    let TableNames {
-        dead_letters,
-        attempts,
-        ..
-    } = Db::table_names(statements);
-    let now = Db::CURRENT_TIME;
-    let most_attempts = format!("{}({dead_letters}.attempts, $9)", Db::GREATEST);
-    let changes = [
-        ("reason", "excluded.reason"),
-        ("failure", "excluded.failure"),
-        ("handler", "excluded.handler"),
-        ("attempts", &most_attempts),
-        ("last_failed_at", now),
-        ("replayed_at", "NULL"),
-    ];
-    let condition = match existing {
+    let dead_letters = &Db::table_names(statements).dead_letters;
+    let reopens = match existing {
         ExistingEntry::Reopen => "TRUE",
         ExistingEntry::Leave => &format!("{dead_letters}.replayed_at IS NOT NULL"),
     };
-    format!(
-        "INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type, \
-             handler, reason, failure, attempts, headers, payload, first_failed_at) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
-             COALESCE((SELECT first_failed_at FROM {attempts} WHERE {BY_KEY}), {now})) {}",
-        Db::on_conflict(dead_letters, "entry_key", &changes, condition)
-    )
+    Db::sql(statements)
+        .dead_letter
+        .fill(&[("reopens", reopens)])
 }
 
 /// A write that a trigger swallowed must not pass for done.

@@ -5,6 +5,7 @@ use std::fmt;
 use inbox_core::Tables;
 
 use super::driver::Driver;
+use super::sql::SharedSql;
 
 /// How a database spells the SQL that all of them share.
 pub trait Dialect: Driver + inbox_core::Database {
@@ -13,9 +14,6 @@ pub trait Dialect: Driver + inbox_core::Database {
 
     /// The current time, in UTC.
     const CURRENT_TIME: &str;
-
-    /// The function that returns the larger of two numbers.
-    const GREATEST: &str = "GREATEST";
 
     /// What makes the rest of a transaction walk indexes in their order, whatever the statistics say.
     const BY_INDEX: &[&str] = &[];
@@ -34,6 +32,9 @@ pub trait Dialect: Driver + inbox_core::Database {
 
     /// The names of the tables.
     fn table_names(statements: &Self::Statements) -> &TableNames;
+
+    /// The statements on the delivery path that every database has.
+    fn sql(statements: &Self::Statements) -> &SharedSql;
 
     /// Whether a pooler may give each transaction another session of the server.
     fn is_behind_pooler(_statements: &Self::Statements) -> bool {
@@ -110,7 +111,11 @@ impl TableNames {
 
 /// The condition for these rows.
 pub(super) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
-    format!("id IN ({})", list(ids, |id| id.to_string()))
+    format!("id IN ({})", id_list(ids))
+}
+
+pub(super) fn id_list(ids: impl IntoIterator<Item = i64>) -> String {
+    list(ids, |id| id.to_string())
 }
 
 /// Joins with commas. SQL has no empty lists, so that one is `NULL`, which equals nothing.

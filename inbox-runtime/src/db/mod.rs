@@ -49,6 +49,7 @@ mod reports;
 mod retention;
 mod schema;
 mod session;
+mod sql;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod steps;

@@ -7,12 +7,8 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::Statements;
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{State, Xid};
-use crate::db::claim::{
-    BY_KEY, CLAIM_COLUMNS, Claim, ClaimKey, Claimed, Claiming, Claims, Existing, history_columns,
-    read_history,
-};
-use crate::db::dialect::age;
-use crate::db::driver::{Row, garbled, run};
+use crate::db::claim::{Claim, ClaimKey, Claimed, Claiming, Claims, Existing, read_history};
+use crate::db::driver::{garbled, run};
 use crate::db::session::Sessions as _;
 
 /// How many seconds the look at a claim waits for the transaction that holds it.
@@ -37,8 +33,12 @@ impl Claiming for MySql {
         let mut answers = Vec::with_capacity(claims.claims.len());
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
             answers.push(if is_won {
-                let history = history_columns(&statements.tables, BY_KEY, claim.is_leased);
-                let select = claim.key.query::<Self>(format!("SELECT {history}"));
+                let history = if claim.is_leased {
+                    &statements.sql.leased_history
+                } else {
+                    &statements.sql.history
+                };
+                let select = claim.key.query::<Self>(history.text());
                 read_history(&select.one(conn).await?, xid.0.to_string())?
             } else {
                 Claimed::Duplicate
@@ -54,9 +54,9 @@ impl Claiming for MySql {
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Existing>> {
         let mut existing = Vec::with_capacity(keys.len());
-        let columns = format!("payload_hash, {}", age::<Self>("received_at"));
         for key in keys {
-            existing.push(match read(conn, statements, *key, &columns).await? {
+            let select = key.query::<Self>(statements.sql.existing.text());
+            existing.push(match select.optional(conn).await? {
                 None => Existing::Absent,
                 Some(row) => Existing::Claim {
                     payload_hash: row.optional_bytes(0)?,
@@ -77,7 +77,8 @@ impl Claiming for MySql {
         // If a handler switched autocommit off, the lock would stay.
         Self::clean_up(conn, statements, state).await?;
         set_lock_wait(conn, &FIND_WAIT.to_string()).await?;
-        let row = read(conn, statements, key, "CAST(claim_nonce AS CHAR)").await?;
+        let select = key.query::<Self>(statements.sql.committed_mark.text());
+        let row = select.optional(conn).await?;
         row.map(|row| row.text(0)).transpose()
     }
 }
@@ -89,13 +90,9 @@ async fn insert(
     claim: &Claim<'_>,
     xid: Xid,
 ) -> sqlx::Result<bool> {
-    let insert = format!(
-        "INSERT INTO {} ({CLAIM_COLUMNS}, claim_nonce) VALUES ($1, $2, $3, $4, $5, $6)",
-        statements.tables.processed
-    );
     let insert = claim
         .key
-        .query::<MySql>(insert)
+        .query::<MySql>(statements.sql.claim.text())
         .text(claim.message_type.as_deref())
         .text(claim.correlation_id.as_deref())
         .bytes(claim.payload_hash.as_bytes())
@@ -105,18 +102,6 @@ async fn insert(
         Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
         inserted => Ok(inserted? == 1),
     }
-}
-
-/// A locking read waits for the transaction that holds the claim, and sees past an old snapshot.
-async fn read(
-    conn: &mut MySqlConnection,
-    statements: &Statements,
-    key: ClaimKey<'_>,
-    column: &str,
-) -> sqlx::Result<Option<Row<MySql>>> {
-    let processed = &statements.tables.processed;
-    let select = format!("SELECT {column} FROM {processed} WHERE {BY_KEY} LOCK IN SHARE MODE");
-    key.query(select).optional(conn).await
 }
 
 async fn set_lock_wait(conn: &mut MySqlConnection, seconds: &str) -> sqlx::Result<()> {

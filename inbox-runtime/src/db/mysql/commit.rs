@@ -72,14 +72,14 @@ async fn fence(
     xid: Xid,
     keys: &[ClaimKey<'_>],
 ) -> Result<(), CommitOutcome> {
-    let count = format!(
-        "SELECT CONCAT('fenced ', COUNT(*)) FROM {processed} \
-         WHERE message_id IN ({ids}) AND consumer_name = {consumer} AND claim_nonce = {nonce}",
-        processed = statements.tables.processed,
-        ids = list(keys, |key| binary(key.message_id)),
-        consumer = binary(keys.first().map_or("", |key| key.consumer)),
-        nonce = xid.0,
-    );
+    let count = statements.sql.fence.fill(&[
+        ("ids", &list(keys, |key| binary(key.message_id))),
+        (
+            "consumer",
+            &binary(keys.first().map_or("", |key| key.consumer)),
+        ),
+        ("nonce", &xid.0.to_string()),
+    ]);
     let rows = Answers::<MySql>::to(conn, count).await.into_rows();
     // A query that the handler dropped half-way can leave its answer in place of ours.
     let row = rows.map_err(fence_failed)?.pop();

@@ -7,11 +7,25 @@ use sha2::{Digest as _, Sha256};
 use sqlx::MySql;
 
 use crate::db::dialect::{Dialect, Hex, TableNames, list};
+use crate::db::sql::{RowwiseSql, SharedSql, sql_files, templates};
+
+/// The statements on the delivery path.
+pub(super) const SQL_FILES: &str = sql_files!("mysql");
+
+templates! {
+    /// The statements that are specific to MariaDB and MySQL.
+    MySqlSql {
+        claim, history, leased_history, existing, fence, committed_mark,
+    }
+}
 
 /// The tables and the server.
 #[derive(Debug)]
 pub struct Statements {
     pub(super) tables: TableNames,
+    pub(super) sql: MySqlSql,
+    pub(super) shared_sql: SharedSql,
+    pub(super) rowwise_sql: RowwiseSql,
     pub(super) flavour: Flavour,
 }
 
@@ -24,6 +38,10 @@ impl Dialect for MySql {
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
+    }
+
+    fn sql(statements: &Statements) -> &SharedSql {
+        &statements.shared_sql
     }
 
     fn size_of(_table: &str) -> String {

@@ -7,7 +7,7 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{MySql, MySqlConnection};
 
 use super::baseline::Baseline;
-use super::dialect::{Flavour, Statements};
+use super::dialect::{Flavour, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::session::Xid;
 use crate::db::dialect::TableNames;
@@ -15,6 +15,7 @@ use crate::db::driver::{Answers, one_row, run};
 use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
 use crate::db::schema::check_tables;
 use crate::db::session::{Sessions as _, TransactionOptions};
+use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
 
 /// Below this a message may well be larger than what a dead letter can store.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;
@@ -35,8 +36,13 @@ pub(super) async fn inspect(
     };
     check_server(&settings, flavour, requisites, &mut findings);
     check_sessions(&settings, &mut findings);
+    let names = TableNames::new::<MySql>(tables, &database.unwrap_or_default());
+    let files = SqlFiles::new(SQL_FILES, &names);
     let statements = Statements {
-        tables: TableNames::new::<MySql>(tables, &database.unwrap_or_default()),
+        sql: MySqlSql::load(&files)?,
+        shared_sql: SharedSql::load(&files)?,
+        rowwise_sql: RowwiseSql::load(&files)?,
+        tables: names,
         flavour,
     };
     // Otherwise it would fail for a reason that has been named already.

@@ -1,17 +1,33 @@
 //! Stored messages on MariaDB and MySQL: the shared SQL does all but the search for heads.
 
-use sqlx::MySql;
+use sqlx::{MySql, MySqlConnection};
 
-use super::dialect::binary;
+use super::dialect::{Statements, binary};
+use super::session::State;
 use crate::db::driver::Answers;
-use crate::db::stored::StoredRows;
-use crate::db::stored::lease::Leasing;
+use crate::db::stored::lease::{Leasing, lease_rowwise};
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, first_in_line};
-use crate::db::stored::receipt::Storing;
+use crate::db::stored::receipt::{Storing, insert_rowwise};
+use crate::db::stored::{LeaseTerms, LeasedMessage, Received, StoredRows};
 
-impl Storing for MySql {}
-impl Leasing for MySql {}
+impl Storing for MySql {
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
+        insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
+    }
+}
+
+impl Leasing for MySql {
+    async fn lease(
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        state: &mut State,
+        terms: &LeaseTerms<'_>,
+    ) -> sqlx::Result<Vec<LeasedMessage>> {
+        lease_rowwise::<Self>(conn, statements, &statements.rowwise_sql, state, terms).await
+    }
+}
+
 impl Notifying for MySql {}
 
 impl Advancing for MySql {

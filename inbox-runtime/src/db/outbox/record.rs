@@ -6,8 +6,9 @@ use std::time::Duration;
 use super::rows::OutboxRows;
 use super::take::{Marked, Round};
 use crate::db::dead_letter::FailureText;
-use crate::db::dialect::{Dialect, has_id};
+use crate::db::dialect::{Dialect, has_id, id_list};
 use crate::db::driver::{Query, changed};
+use crate::db::sql::SharedSql;
 
 /// What an attempt to send a message came to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,45 +39,31 @@ pub enum Fate {
 }
 
 impl Fate {
-    /// The assignments, and the value of `$1` in them.
-    fn changes<Db: Dialect>(&self) -> (String, Option<&FailureText>) {
-        const FAILED: &str = "attempts = attempts + 1, failure = $1";
-        let now = Db::CURRENT_TIME;
-        // A delay is no lag. That comes first, because MySQL assigns from left to right.
-        let waiting = |after: &Duration| {
-            format!(
-                "created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END, \
-                 status = 'waiting', held_key = ordering_key, next_attempt_at = {}",
-                Db::now_plus(&after.as_micros().to_string())
-            )
-        };
+    /// Returns the UPDATE that records this for the rows `ids`, and the value of its `$1`.
+    fn update(&self, sql: &SharedSql, ids: &str) -> (String, Option<&FailureText>) {
+        let ids = ("ids", ids);
         match self {
-            Self::Sent => (
-                format!(
-                    "status = 'sent', sent_at = {now}, held_key = NULL, next_attempt_at = NULL"
-                ),
-                None,
-            ),
-            Self::Postponed { after } => (waiting(after), None),
+            Self::Sent => (sql.record_sent.fill(&[ids]), None),
+            Self::Postponed { after } => {
+                let delay = after.as_micros().to_string();
+                (sql.record_postponed.fill(&[ids, ("delay", &delay)]), None)
+            }
             Self::Retry {
                 failure,
                 after,
                 is_unroutable,
-            } => (
-                format!(
-                    "{}, {FAILED}, \
-                     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, {now}) END",
-                    waiting(after),
-                ),
-                Some(failure),
-            ),
-            Self::Dead { failure, holds_key } => (
-                format!(
-                    "status = 'dead', {FAILED}, held_key = CASE WHEN {holds_key} THEN ordering_key END, \
-                     next_attempt_at = NULL, unroutable_since = NULL"
-                ),
-                Some(failure),
-            ),
+            } => {
+                let (delay, is_unroutable) =
+                    (after.as_micros().to_string(), is_unroutable.to_string());
+                let values = [ids, ("delay", &delay), ("is_unroutable", &is_unroutable)];
+                (sql.record_retry.fill(&values), Some(failure))
+            }
+            Self::Dead { failure, holds_key } => {
+                let update = sql
+                    .record_dead
+                    .fill(&[ids, ("holds_key", &holds_key.to_string())]);
+                (update, Some(failure))
+            }
         }
     }
 }
@@ -101,19 +88,19 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         for (row, fate) in fates {
             alike.entry(fate).or_default().push(*row);
         }
+        let sql = Db::sql(self.statements);
         for (fate, rows) in alike {
-            let ((changes, failure), rows) = (fate.changes::<Db>(), unsent(rows));
+            let (update, failure) = fate.update(sql, &id_list(rows));
             let Some(failure) = failure else {
-                self.update(&changes, &rows).await?;
+                changed::<Db>(self.conn, update).await?;
                 continue;
             };
-            let update = format!("UPDATE {} SET {changes} WHERE {rows}", self.table);
             let update = Query::<Db>::new(update).text(failure.as_str()).uncached();
             update.execute(self.conn).await?;
         }
         if !round.behind.is_empty() {
-            let lined_up = "status = 'waiting', held_key = ordering_key, next_attempt_at = NULL";
-            self.update(lined_up, &unsent(round.behind.clone())).await?;
+            let ids = id_list(round.behind.iter().copied());
+            changed::<Db>(self.conn, sql.record_blocked.fill(&[("ids", &ids)])).await?;
         }
         self.advance(&Vec::from_iter(keys.iter().map(String::as_str)))
             .await
@@ -134,9 +121,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     async fn mark_outside_lines(&mut self, rows: Vec<i64>) -> sqlx::Result<Marked> {
         let wanted = rows.len();
-        // No index serves `length`: see `unsent`.
-        let rows = format!("{} AND length(held_key) IS NULL", unsent(rows));
-        let done = self.update(&Fate::Sent.changes::<Db>().0, &rows).await?;
+        let update = Db::sql(self.statements)
+            .record_sent_unblocked
+            .fill(&[("ids", &id_list(rows))]);
+        let done = changed::<Db>(self.conn, update).await?;
         Ok(Marked { wanted, done })
     }
 

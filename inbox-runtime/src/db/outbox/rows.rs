@@ -77,7 +77,7 @@ fn lock_name<Db: Dialect>(statements: &Db::Statements) -> String {
 /// Every method fails with what the database answers.
 pub struct OutboxRows<'c, Db: Dialect> {
     pub(super) conn: &'c mut Db::Connection,
-    statements: &'c Db::Statements,
+    pub(super) statements: &'c Db::Statements,
     pub(super) table: &'c str,
 }
 
@@ -98,22 +98,15 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         lock::<Db>(self.conn, self.statements, &name).await
     }
 
-    /// Reads the first rows of the lines of these keys, in the order of their ids, which must be the first column.
+    /// Runs a SELECT for each key, whose parameter `select` is given. Sorts the rows by their first column, the id.
     pub(super) async fn lines(
         &mut self,
         keys: &[&str],
-        columns: &str,
-        most_of_each: usize,
+        select: impl Fn(&str) -> String,
     ) -> sqlx::Result<Vec<Row<Db>>> {
         let mut rows = Vec::new();
         for keys in keys.chunks(LINES_AT_ONCE) {
-            let line = |n| {
-                format!(
-                    "SELECT * FROM (SELECT {columns} FROM {} WHERE held_key = ${n} \
-                     ORDER BY id LIMIT {most_of_each}) AS line",
-                    self.table
-                )
-            };
+            let line = |n| select(&format!("${n}"));
             let all = Vec::from_iter((1..=keys.len()).map(line)).join(" UNION ALL ");
             let select = Query::<Db>::new(format!("{all} ORDER BY 1")).uncached();
             let select = keys.iter().copied().fold(select, Query::id);
@@ -124,9 +117,15 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
 
     /// Makes the first row of each of these lines due if nothing says when it is. Returns whether there was one.
     pub(super) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
-        let columns = "id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END AS is_next";
+        let table = self.table;
+        let first = |key: &str| {
+            format!(
+                "SELECT * FROM (SELECT id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END \
+                 AS is_next FROM {table} WHERE held_key = {key} ORDER BY id LIMIT 1) AS line"
+            )
+        };
         let mut next = Vec::new();
-        for first in self.lines(keys, columns, 1).await? {
+        for first in self.lines(keys, first).await? {
             if first.flag(1)? {
                 next.push(first.integer(0)?);
             }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use inbox_core::{Envelope, InvalidDocument};
 
-use super::rows::{OutboxRows, OutboxState, is_due};
-use crate::db::dialect::{Dialect, age, has_id};
+use super::rows::OutboxRows;
+use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
+use crate::db::sql::Template;
 
 /// How many rows one reading takes.
 const ROWS: usize = 1024;
@@ -41,16 +42,7 @@ pub struct Unsent {
 }
 
 impl Unsent {
-    /// The columns that [`read`](Self::read) expects. `may_go` is a condition.
-    fn columns<Db: Dialect>(may_go: &str) -> String {
-        format!(
-            "id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END AS small, \
-             attempts, {unroutable_for} AS unroutable_for, length(payload) AS bytes, held_key, \
-             CASE WHEN {may_go} THEN 1 ELSE 0 END AS may_go",
-            unroutable_for = age::<Db>("unroutable_since"),
-        )
-    }
-
+    /// Reads a row of one of the `take_` statements.
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             row: row.integer(0)?,
@@ -112,13 +104,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     async fn take_pending(&mut self, round: &mut Round) -> sqlx::Result<()> {
-        // Not EXISTS, for which PostgreSQL may read all lines first.
-        let is_free = format!(
-            "(SELECT 1 FROM {} AS line WHERE line.held_key = taken.ordering_key LIMIT 1) IS NULL",
-            self.table
-        );
-        let pending = OutboxState::Pending.oldest_first("");
-        let messages = self.read(&is_free, &pending, round).await?;
+        let messages = self
+            .read(&Db::sql(self.statements).take_pending, round)
+            .await?;
         round.has_more_new = messages.len() == ROWS;
         for message in messages {
             if message.may_go {
@@ -135,9 +123,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     async fn take_due(&mut self, round: &mut Round) -> sqlx::Result<()> {
-        let due = format!("{} ORDER BY next_attempt_at", is_due::<Db>());
+        let sql = Db::sql(self.statements);
         let mut in_lines = BTreeSet::new();
-        for message in self.read("TRUE", &due, round).await? {
+        for message in self.read(&sql.take_due, round).await? {
             if message.is_in_line {
                 in_lines.insert(message.row);
                 round.lines.extend(message.key);
@@ -146,15 +134,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             }
         }
         let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
-        let columns = Unsent::columns::<Db>(&format!(
-            "status = 'waiting' AND (next_attempt_at IS NULL OR {})",
-            is_due::<Db>()
-        ));
+        let (small, limit) = (SMALL.to_string(), (ROWS / keys.len().max(1)).to_string());
+        let select = |key: &str| {
+            sql.take_blocked
+                .fill(&[("small", &small), ("key", key), ("limit", &limit)])
+        };
         let mut stopped = HashSet::new();
-        for row in self
-            .lines(&keys, &columns, ROWS / keys.len().max(1))
-            .await?
-        {
+        for row in self.lines(&keys, select).await? {
             let message = Unsent::read(&row)?;
             if !message.may_go || stopped.contains(&message.key) {
                 stopped.insert(message.key);
@@ -168,19 +154,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(())
     }
 
-    /// Reads the first rows that `selection` finds, which is all between WHERE and LIMIT.
-    async fn read(
-        &mut self,
-        may_go: &str,
-        selection: &str,
-        round: &mut Round,
-    ) -> sqlx::Result<Vec<Unsent>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT {} FROM {} AS taken WHERE {selection} LIMIT {ROWS}",
-            Unsent::columns::<Db>(may_go),
-            self.table
-        ));
-        let rows = select.all(self.conn).await?;
+    async fn read(&mut self, select: &Template, round: &mut Round) -> sqlx::Result<Vec<Unsent>> {
+        let select = select.fill(&[("small", &SMALL.to_string()), ("limit", &ROWS.to_string())]);
+        let rows = Query::<Db>::new(select).all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
         rows.iter().map(Unsent::read).collect()
     }

@@ -7,10 +7,10 @@ use sqlx::{PgConnection, Postgres};
 use super::dialect::Statements;
 use super::literals::{bytes_of_hex, plain_array, text, texts};
 use super::pipeline::{Pipeline, State, text_of};
-use super::prepared::{MARK, Prepared};
+use super::prepared::Prepared;
 use super::session::{BEGIN_TO_READ, between_transactions, push_begin};
 use crate::db::claim::{
-    BY_KEY, Claim, ClaimKey, Claimed, Claiming, Claims, Counted, Existing, Kept, NextClaimed,
+    Claim, ClaimKey, Claimed, Claiming, Claims, Counted, Existing, Kept, NextClaimed,
 };
 use crate::db::dialect::Hex;
 use crate::db::driver::{Answers, Query, Row, check_depth, garbled, run};
@@ -86,8 +86,7 @@ impl Claiming for Postgres {
             let is_still_open = || Query::<Self>::new(IS_STILL_OPEN).text(mark);
             while is_still_open().optional(conn).await?.is_some() {}
         }
-        let processed = &statements.tables.processed;
-        let select = format!("SELECT concat({MARK}) FROM {processed} WHERE {BY_KEY}");
+        let select = statements.sql.committed_mark.text();
         let row = key.query::<Self>(select).optional(conn).await?;
         run::<Self>(conn, "ROLLBACK").await?;
         state.is_open = false;

@@ -13,7 +13,7 @@ use super::literals::{plain_array, text};
 use super::pipeline::{Pipeline, State, text_of};
 use super::prepared::Prepared;
 use super::session::{between_transactions, if_same_session};
-use crate::db::claim::{ClaimKey, Claims, KEY_COLUMNS, NextClaimed, not_withdrawn};
+use crate::db::claim::{ClaimKey, Claims, NextClaimed, not_withdrawn};
 use crate::db::commit::{CommitOutcome, Committing, Done, ROLL_BACK_MESSAGE};
 use crate::db::dialect::Hex;
 use crate::db::driver::{garbled, run, uneven_depth};
@@ -190,23 +190,14 @@ fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &st
     if !has_old_snapshot && !done.have_failures {
         return;
     }
-    let attempts = &pipeline.statements.tables.attempts;
-    let from_claims = format!(
-        "FROM {} WHERE ctid = ANY ({})",
-        pipeline.statements.tables.processed,
-        plain_array(ctids.split_whitespace())
+    let (sql, ctids) = (
+        &pipeline.statements.sql,
+        plain_array(ctids.split_whitespace()).to_string(),
     );
     if has_old_snapshot {
-        // The history missed a dead letter that was stored while the claim waited. Each has a row of attempts, and
-        // meeting a row that the snapshot does not show is a serialization failure.
-        pipeline.push(format_args!(
-            "INSERT INTO {attempts} ({KEY_COLUMNS}, attempts, last_failure) \
-             SELECT {KEY_COLUMNS}, 0, '' {from_claims} ON CONFLICT DO NOTHING"
-        ));
+        pipeline.push(sql.touch_attempts.fill(&[("ctids", &ctids)]));
     }
-    pipeline.push(format_args!(
-        "DELETE FROM {attempts} WHERE ({KEY_COLUMNS}) IN (SELECT {KEY_COLUMNS} {from_claims})"
-    ));
+    pipeline.push(sql.forget_attempts.fill(&[("ctids", &ctids)]));
 }
 
 fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {

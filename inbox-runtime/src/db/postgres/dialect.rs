@@ -6,11 +6,25 @@ use sqlx::Postgres;
 
 use super::literals;
 use crate::db::dialect::{Dialect, TableNames};
+use crate::db::sql::{SharedSql, sql_files, templates};
+
+/// The statements on the delivery path.
+pub(super) const SQL_FILES: &str = sql_files!("postgres");
+
+templates! {
+    /// The statements that are specific to PostgreSQL.
+    PostgresSql {
+        claim, claim_many, history, history_many, leased_history, leased_history_many, existing,
+        fence, fence_many, answer, committed_mark, touch_attempts, forget_attempts, store, lease, done,
+    }
+}
 
 /// The tables, and a session as the pool hands it out.
 #[derive(Debug)]
 pub struct Statements {
     pub(super) tables: TableNames,
+    pub(super) sql: PostgresSql,
+    pub(super) shared_sql: SharedSql,
     /// Brings back the pool's role.
     pub(super) restore_role: String,
     /// Bring back the pool's settings and role.
@@ -46,6 +60,10 @@ impl Dialect for Postgres {
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
+    }
+
+    fn sql(statements: &Statements) -> &SharedSql {
+        &statements.shared_sql
     }
 
     fn is_behind_pooler(statements: &Statements) -> bool {

@@ -6,13 +6,14 @@ use inbox_core::__private::Backend as _;
 use inbox_core::Tables;
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
-use super::dialect::{CHECK_CONNECTION, READ_ONLY, Statements};
+use super::dialect::{CHECK_CONNECTION, PostgresSql, READ_ONLY, SQL_FILES, Statements};
 use super::literals::text;
 use super::pooler;
-use crate::db::dialect::TableNames;
+use crate::db::dialect::{TableNames, list};
 use crate::db::driver::run;
 use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
 use crate::db::schema::check_tables;
+use crate::db::sql::{SharedSql, SqlFiles};
 
 pub(super) async fn inspect(
     conn: &mut PgConnection,
@@ -40,10 +41,22 @@ pub(super) async fn inspect(
     } else {
         &[READ_ONLY]
     };
+    let names = TableNames::new::<Postgres>(tables, &schema);
+    let lock_timeout = text(&*settings.lock_timeout).to_string();
+    let synchronous_commit = text(&*settings.synchronous_commit).to_string();
+    let set_for_worker = list(worker_settings, |(name, value)| {
+        format!("set_config('{name}', '{value}', false)")
+    });
+    let files = SqlFiles::new(SQL_FILES, &names)
+        .with("lock_timeout", &lock_timeout)
+        .with("synchronous_commit", &synchronous_commit)
+        .with("worker_settings", &set_for_worker);
     Ok(Inspection {
         findings,
         statements: Statements {
-            tables: TableNames::new::<Postgres>(tables, &schema),
+            sql: PostgresSql::load(&files)?,
+            shared_sql: SharedSql::load(&files)?,
+            tables: names,
             restore_role: settings.restore_role(),
             restore_settings,
             worker_settings,

@@ -10,7 +10,7 @@
 //! EXECUTE inbox_claim(..); EXECUTE inbox_history(..)    -- claim.rs
 //! ```
 //!
-//! `prepared.rs` has the SQL behind each EXECUTE; `pipeline.rs` and `literals.rs` put the text together.
+//! `sql/postgres` has the SQL behind each EXECUTE; `pipeline.rs` and `literals.rs` put the text together.
 
 mod claim;
 mod commit;

@@ -110,9 +110,9 @@ impl<'s> Pipeline<'s> {
     /// Adds a PREPARE, unless the session has the statement.
     pub(super) fn prepare(&mut self, statement: Prepared) {
         if !self.state.prepared.contains(&statement) {
-            let name = self.state.name_of(statement);
-            let definition = statement.definition(self.statements);
-            let position = self.push(format_args!("PREPARE {name} {definition}"));
+            let name = self.state.name_of(statement).to_string();
+            let template = statement.template(&self.statements.sql);
+            let position = self.push(template.fill(&[("name", &name)]));
             self.preparing.push((position, statement));
         }
     }

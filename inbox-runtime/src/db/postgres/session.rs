@@ -8,7 +8,7 @@ use sqlx::{PgConnection, PgPool, Postgres};
 use super::dialect::{CHECK_CONNECTION, READ_ONLY, Setting, Statements, milliseconds};
 use super::interrupt::Interrupt;
 use super::pipeline::{Pipeline, State, text_of};
-use super::prepared::{Prepared, UNLOCK};
+use super::prepared::Prepared;
 use crate::db::driver::{begin_counted, check_depth, garbled, unwind_to};
 use crate::db::session::{Sessions, TransactionOptions};
 
@@ -186,7 +186,7 @@ pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str, settings: &[S
 fn push_clean_up(pipeline: &mut Pipeline<'_>, settings: &[Setting]) {
     pipeline.extend(&pipeline.statements.restore_settings);
     pipeline.set(settings);
-    pipeline.push(format_args!("SELECT {UNLOCK}"));
+    pipeline.push("SELECT pg_advisory_unlock_all()");
     pipeline.extend(DROP_LEFTOVERS);
 }
 

@@ -14,7 +14,7 @@ use crate::db::driver::{Answers, Query, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::{Heard, Notifying};
 use crate::db::stored::order::{Advancing, first_in_line};
-use crate::db::stored::receipt::{RECEIVED_COLUMNS, Storing};
+use crate::db::stored::receipt::Storing;
 use crate::db::stored::{Aggregate, LeaseTerms, LeasedMessage, Received, StoredRows};
 
 /// They stay until another kind of transaction begins, so that the next lease is one statement.
@@ -33,32 +33,21 @@ const LEASE_SETTINGS: &[Setting] = &[
     ("bytea_output", "hex"),
 ];
 
-/// With arrays, because the server takes longer to plan a list than to run it.
 impl Storing for Postgres {
-    fn by_ids<'a>(
+    fn find_copies<'a>(
+        statements: &Statements,
         consumer: &'a str,
         ids: &[&'a str],
-        text: impl FnOnce(&str) -> String,
     ) -> Query<'a, Self> {
-        let ids = texts(ids.iter().copied().map(Some));
-        let by_ids =
-            format!("consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])");
-        Query::new(text(&by_ids)).id(consumer)
+        let ids = texts(ids.iter().copied().map(Some)).to_string();
+        Query::new(statements.shared_sql.find_copies.fill(&[("ids", &ids)])).id(consumer)
     }
 
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
         fn column<'a, T>(new: &[Received<'a>], value: impl Fn(&Received<'a>) -> T) -> Vec<T> {
             new.iter().map(value).collect()
         }
-        const DUE: &str = "timestamptz 'epoch' + due * interval '1 microsecond'";
-        let insert = format!(
-            "INSERT INTO {} ({RECEIVED_COLUMNS}) \
-             SELECT id, consumer, source, headers, payload, type, key, \
-                 CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, now(), now(), {DUE}, GREATEST(now(), {DUE}) \
-             FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due)",
-            rows.table
-        );
-        let insert = sqlx::query(AssertSqlSafe(insert))
+        let insert = sqlx::query(AssertSqlSafe(rows.statements.sql.store.text()))
             .bind(column(new, |one| one.message.key.message_id))
             .bind(column(new, |one| one.message.key.consumer))
             .bind(column(new, |one| one.message.source))

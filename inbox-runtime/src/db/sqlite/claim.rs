@@ -7,17 +7,10 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::State;
-use crate::db::claim::{
-    CLAIM_COLUMNS, Claim, ClaimKey, Claimed, Claiming, Claims, Existing, KEY_COLUMNS,
-    history_columns, read_history,
-};
-use crate::db::dialect::TableNames;
-use crate::db::dialect::age;
+use crate::db::claim::{Claim, ClaimKey, Claimed, Claiming, Claims, Existing, read_history};
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
-
-/// Identifies the transaction that wrote a claim. SQLite has no transaction ids, but another writer comes later.
-const MARK: &str = "received_at";
+use crate::db::sql::Template;
 
 impl Claiming for Sqlite {
     async fn claim(
@@ -30,7 +23,7 @@ impl Claiming for Sqlite {
         let known_version = state.schema_version;
         let mut won = HashMap::with_capacity(claims.claims.len());
         for chunk in chunks(claims.claims) {
-            for row in insert(&statements.tables, chunk).all(conn).await? {
+            for row in insert(statements, chunk).all(conn).await? {
                 won.insert(row.text(5)?, read_history(&row, row.text(4)?)?);
                 state.schema_version = row.optional_integer(6)?;
             }
@@ -55,8 +48,7 @@ impl Claiming for Sqlite {
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Existing>> {
         let mut found = HashMap::with_capacity(keys.len());
-        let columns = format!("message_id, payload_hash, {}", age::<Self>("received_at"));
-        for row in select(conn, statements, &columns, keys).await? {
+        for row in select(conn, &statements.sql.existing, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
             let age = Duration::from_micros(row.integer(2)?);
             found.insert(row.text(0)?, Existing::Claim { payload_hash, age });
@@ -74,23 +66,16 @@ impl Claiming for Sqlite {
         key: ClaimKey<'_>,
         _awaited: Option<&str>,
     ) -> sqlx::Result<Option<String>> {
-        let row = select(conn, statements, MARK, &[key]).await?.pop();
+        let row = select(conn, &statements.sql.committed_mark, &[key])
+            .await?
+            .pop();
         row.map(|row| row.text(0)).transpose()
     }
 }
 
-fn insert<'a>(tables: &TableNames, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite> {
-    let processed = &tables.processed;
-    // RETURNING knows the new row by its table's name alone, without the schema.
-    let new = processed.split_once('.').map_or("", |(_, name)| name);
-    let by_key = format!("message_id = {new}.message_id AND consumer_name = {new}.consumer_name");
-    let insert = Query::new(format!(
-        "INSERT INTO {processed} ({CLAIM_COLUMNS}) VALUES {values} \
-         ON CONFLICT ({KEY_COLUMNS}) DO NOTHING \
-         RETURNING {history}, {MARK}, message_id, (SELECT schema_version FROM pragma_schema_version)",
-        values = vec!["(?,?,?,?,?)"; claims.len()].join(","),
-        history = history_columns(tables, &by_key, false),
-    ));
+fn insert<'a>(statements: &Statements, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite> {
+    let rows = vec!["(?,?,?,?,?)"; claims.len()].join(",");
+    let insert = Query::new(statements.sql.claim.fill(&[("rows", &rows)]));
     claims.iter().fold(insert, |insert, claim| {
         insert
             .id(claim.key.message_id)
@@ -101,21 +86,17 @@ fn insert<'a>(tables: &TableNames, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite>
     })
 }
 
-/// Selects `columns` from the claims with these keys of one consumer, chunk by chunk.
+/// Runs a SELECT on the claims with these keys of one consumer, chunk by chunk.
 pub(super) async fn select(
     conn: &mut SqliteConnection,
-    statements: &Statements,
-    columns: &str,
+    template: &Template,
     keys: &[ClaimKey<'_>],
 ) -> sqlx::Result<Vec<Row<Sqlite>>> {
     let mut rows = Vec::new();
     for chunk in chunks(keys) {
-        let mut select = Query::new(format!(
-            "SELECT {columns} FROM {} WHERE consumer_name = ? AND message_id IN ({})",
-            statements.tables.processed,
-            vec!["?"; chunk.len()].join(","),
-        ))
-        .id(chunk.first().map(|key| key.consumer));
+        let ids = vec!["?"; chunk.len()].join(",");
+        let mut select =
+            Query::new(template.fill(&[("ids", &ids)])).id(chunk.first().map(|key| key.consumer));
         for key in chunk {
             select = select.id(key.message_id);
         }

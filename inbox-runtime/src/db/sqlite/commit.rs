@@ -83,7 +83,7 @@ async fn fence(
     statements: &Statements,
     keys: &[ClaimKey<'_>],
 ) -> Result<(), CommitOutcome> {
-    let counts = select(conn, statements, "count(*)", keys).await;
+    let counts = select(conn, &statements.sql.fence, keys).await;
     let count: usize = counts
         .and_then(|rows| rows.iter().map(|row| row.integer::<usize>(0)).sum())
         .map_err(CommitOutcome::Unproven)?;

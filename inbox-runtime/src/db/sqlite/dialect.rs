@@ -8,11 +8,25 @@ use std::time::Duration;
 use sqlx::Sqlite;
 
 use crate::db::dialect::{Dialect, TableNames};
+use crate::db::sql::{RowwiseSql, SharedSql, sql_files, templates};
+
+/// The statements on the delivery path.
+pub(super) const SQL_FILES: &str = sql_files!("sqlite");
+
+templates! {
+    /// The statements that are specific to SQLite.
+    SqliteSql {
+        claim, existing, fence, committed_mark,
+    }
+}
 
 /// The tables, and how long a worker waits for the file.
 #[derive(Debug)]
 pub struct Statements {
     pub(super) tables: TableNames,
+    pub(super) sql: SqliteSql,
+    pub(super) shared_sql: SharedSql,
+    pub(super) rowwise_sql: RowwiseSql,
     pub(super) claim_timeout: Duration,
 }
 
@@ -20,13 +34,16 @@ impl Dialect for Sqlite {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')";
-    const GREATEST: &str = "max";
     // BEGIN IMMEDIATE has locked the whole file.
     const FOR_UPDATE: &str = "";
     const SKIP_LOCKED: &str = "";
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
+    }
+
+    fn sql(statements: &Statements) -> &SharedSql {
+        &statements.shared_sql
     }
 
     // SQLite keeps no estimate, so this reads the table.

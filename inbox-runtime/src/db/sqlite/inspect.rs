@@ -3,10 +3,11 @@
 use inbox_core::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
-use super::dialect::Statements;
+use super::dialect::{SQL_FILES, SqliteSql, Statements};
 use crate::db::dialect::TableNames;
 use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
 use crate::db::schema::check_tables;
+use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
 
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 
@@ -38,10 +39,17 @@ pub(super) async fn inspect(
     }
     findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
     check_settings(conn, &mut findings).await?;
+    let names = TableNames::new::<Sqlite>(tables, "main");
+    // RETURNING knows the new row by its table's name alone, without the schema.
+    let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
+    let files = SqlFiles::new(SQL_FILES, &names).with("new_claim", new_claim);
     Ok(Inspection {
         findings,
         statements: Statements {
-            tables: TableNames::new::<Sqlite>(tables, "main"),
+            sql: SqliteSql::load(&files)?,
+            shared_sql: SharedSql::load(&files)?,
+            rowwise_sql: RowwiseSql::load(&files)?,
+            tables: names,
             claim_timeout: requisites.claim_timeout,
         },
         largest_payload: (SQLITE_MAX_LENGTH - BESIDE_PAYLOAD, "the largest row"),

@@ -8,10 +8,11 @@ use inbox_core::{Envelope, InvalidDocument};
 
 use super::order::Aggregate;
 use super::rows::{AT_ONCE, StoredRows};
-use crate::db::dialect::{Dialect, has_id, list};
+use crate::db::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::{Query, Row, run};
 use crate::db::lock::lock;
 use crate::db::session::Sessions;
+use crate::db::sql::RowwiseSql;
 
 /// The assignments that leave nothing of a lease.
 const RELEASED: &str =
@@ -76,25 +77,6 @@ pub enum Ending {
     Stopped,
 }
 
-impl Ending {
-    /// The assignments. The head of an aggregate keeps `claimed_at`: see [`order`](super::order).
-    pub(in crate::db) fn changes<Db: Dialect>(self) -> String {
-        let now = Db::CURRENT_TIME;
-        let status = match self {
-            Self::Done => "done",
-            Self::Dead => "dead",
-            Self::Stopped => "stopped",
-        };
-        format!(
-            "status = '{status}', next_attempt_at = {now}, claimed_by = NULL, claim_token = NULL, \
-             claimed_at = CASE WHEN ordering_key IS NOT NULL AND {passes_on} THEN claimed_at END, \
-             done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN {now} END",
-            passes_on = self != Self::Stopped,
-            is_done = self == Self::Done,
-        )
-    }
-}
-
 /// A message leased to one process.
 pub struct LeasedMessage {
     /// Its lease.
@@ -124,17 +106,7 @@ impl LeasedMessage {
         self.message_id.splitn(3, ':').nth(2)
     }
 
-    /// The columns that [`read`](Self::read) expects; `text` says how a column of text is selected.
-    pub(in crate::db) fn columns<Db: Dialect>(text: impl FnMut(&str) -> String) -> String {
-        format!(
-            "id, {texts}, payload, ({now}) - ({received}), lost_leases, ({now}) - ({since})",
-            texts = list(["message_id", "source", "headers", "ordering_key"], text),
-            now = Db::epoch_microseconds(Db::CURRENT_TIME),
-            received = Db::epoch_microseconds("received_at"),
-            since = Db::epoch_microseconds("NULLIF(stored_at, received_at)"),
-        )
-    }
-
+    /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
         let payload = Bytes::from(row.bytes(5)?);
         let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
@@ -174,60 +146,39 @@ pub trait Leasing: Sessions {
         statements: &Self::Statements,
         state: &mut Self::State,
         terms: &LeaseTerms<'_>,
-    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send {
-        async move {
-            let (table, nonce) = (&Self::table_names(statements).messages, Nonce::new());
-            Self::begin(conn, statements, state, terms.begin).await?;
-            let columns = LeasedMessage::columns::<Self>(str::to_owned);
-            let select = Query::<Self>::new(select_due::<Self>(&columns, table));
-            let rows = select
-                .id(terms.consumer)
-                .integer(terms.most)
-                .all(conn)
-                .await?;
-            let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
-            let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
-            if !leased.is_empty() {
-                let chosen = has_id(leased.iter().map(|message| message.lease.row));
-                let changes = leased_by::<Self>("$1", &format!("'{nonce}'"), "$2");
-                let update =
-                    Query::<Self>::new(format!("UPDATE {table} SET {changes} WHERE {chosen}"));
-                let update = update
-                    .text(terms.worker)
-                    .integer(terms.duration.as_micros());
-                update.uncached().execute(conn).await?;
-            }
-            Self::commit(conn, statements, state).await?;
-            Ok(leased)
-        }
+    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
+}
+
+/// Implements [`Leasing::lease`] with a SELECT and an UPDATE.
+pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    sql: &RowwiseSql,
+    state: &mut Db::State,
+    terms: &LeaseTerms<'_>,
+) -> sqlx::Result<Vec<LeasedMessage>> {
+    let nonce = Nonce::new();
+    Db::begin(conn, statements, state, terms.begin).await?;
+    let select = Query::<Db>::new(sql.select_due.text());
+    let rows = select
+        .id(terms.consumer)
+        .integer(terms.most)
+        .all(conn)
+        .await?;
+    let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
+    let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
+    if !leased.is_empty() {
+        let ids = id_list(leased.iter().map(|message| message.lease.row));
+        let update = sql
+            .lease
+            .fill(&[("ids", &ids), ("nonce", &nonce.to_string())]);
+        let update = Query::<Db>::new(update)
+            .text(terms.worker)
+            .integer(terms.duration.as_micros());
+        update.uncached().execute(conn).await?;
     }
-}
-
-/// Selects and locks at most `$2` due messages of the consumer `$1`.
-pub(in crate::db) fn select_due<Db: Dialect>(columns: &str, table: &str) -> String {
-    format!(
-        "SELECT {columns} FROM {table} WHERE status = 'pending' AND consumer_name = $1 AND {} \
-         ORDER BY next_attempt_at, id LIMIT $2 {}",
-        is_due::<Db>(),
-        Db::SKIP_LOCKED,
-    )
-}
-
-/// The assignments that lease a row for so many microseconds.
-pub(in crate::db) fn leased_by<Db: Dialect>(
-    worker: &str,
-    nonce: &str,
-    microseconds: &str,
-) -> String {
-    let until = leased_for::<Db>(microseconds);
-    format!(
-        "status = 'processing', claimed_by = {worker}, claim_token = concat({nonce}, id), {until}"
-    )
-}
-
-fn leased_for<Db: Dialect>(microseconds: &str) -> String {
-    let (now, until) = (Db::CURRENT_TIME, Db::now_plus(microseconds));
-    format!("claimed_at = {now}, next_attempt_at = {until}")
+    Db::commit(conn, statements, state).await?;
+    Ok(leased)
 }
 
 /// The condition that a pending row may be leased, and that the lease of a leased one has run out.
@@ -237,11 +188,12 @@ pub(super) fn is_due<Db: Dialect>() -> String {
 
 /// The condition for the rows that still have these leases.
 fn are_held(leases: &[Lease]) -> String {
-    let tokens = list(leases, |lease| format!("'{lease}'"));
-    format!(
-        "{} AND claim_token IN ({tokens})",
-        has_id(leases.iter().map(|lease| lease.row))
-    )
+    let rows = has_id(leases.iter().map(|lease| lease.row));
+    format!("{rows} AND claim_token IN ({})", token_list(leases))
+}
+
+fn token_list(leases: &[Lease]) -> String {
+    list(leases, |lease| format!("'{lease}'"))
 }
 
 /// In a worker's transaction, which must be rolled back after `false`: a lease was lost.
@@ -254,12 +206,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Ends stored messages.
     pub async fn end(&mut self, leases: &[Lease], ending: Ending) -> sqlx::Result<bool> {
-        if leases.is_empty() {
-            return Ok(true);
-        }
-        let update = format!("UPDATE {} SET {}", self.table, ending.changes::<Db>());
-        let each = leases.iter().map(|lease| are_held(&[*lease]));
-        Ok(self.one_by_one(&update, each).await? == leases.len())
+        let (status, unblocks, is_done) = match ending {
+            Ending::Done => ("done", "true", "true"),
+            Ending::Dead => ("dead", "true", "false"),
+            Ending::Stopped => ("stopped", "false", "false"),
+        };
+        let template = &Db::sql(self.statements).end_lease;
+        let updates = Vec::from_iter(leases.iter().map(|lease| {
+            template.fill(&[
+                ("status", status),
+                ("unblocks", unblocks),
+                ("is_done", is_done),
+                ("id", &lease.row.to_string()),
+                ("token", &lease.to_string()),
+            ])
+        }));
+        Ok(self.one_by_one(&updates).await? == leases.len())
     }
 }
 
@@ -272,10 +234,25 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Lets leases last for `duration` from now.
     pub async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
-        let changes = leased_for::<Db>(&duration.as_micros().to_string());
-        self.update_unlocked(&changes, &are_held(leases))
-            .await
-            .map(drop)
+        let (ids, duration) = (
+            self.updatable_ids(leases).await?,
+            duration.as_micros().to_string(),
+        );
+        let update = Db::sql(self.statements).renew.fill(&[
+            ("ids", &ids),
+            ("tokens", &token_list(leases)),
+            ("duration", &duration),
+        ]);
+        run::<Db>(self.conn, update).await
+    }
+
+    /// Lists the rows of these leases. Where an UPDATE cannot skip locked rows itself, locks them first and omits the rest.
+    async fn updatable_ids(&mut self, leases: &[Lease]) -> sqlx::Result<String> {
+        if Db::UPDATES_FROM_ITSELF {
+            return Ok(id_list(leases.iter().map(|lease| lease.row)));
+        }
+        let unlocked = format!("{} {}", are_held(leases), Db::SKIP_LOCKED);
+        self.ids(&unlocked).await.map(id_list)
     }
 
     /// Ends leases: the messages are due again after `delay`, or get their old places.
@@ -294,9 +271,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Marks stored messages as done whose claims are committed.
     pub async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
-        self.update_unlocked(&Ending::Done.changes::<Db>(), &are_held(leases))
-            .await
-            .map(drop)
+        let ids = self.updatable_ids(leases).await?;
+        let update = Db::sql(self.statements)
+            .mark_done
+            .fill(&[("ids", &ids), ("tokens", &token_list(leases))]);
+        run::<Db>(self.conn, update).await
     }
 
     /// Deletes parked messages that are finished.
@@ -304,10 +283,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let unlocked = self
             .ids(&format!("{} {}", are_held(leases), Db::SKIP_LOCKED))
             .await?;
-        let each = unlocked.into_iter().map(|id| has_id([id]));
-        self.one_by_one(&format!("DELETE FROM {}", self.table), each)
-            .await
-            .map(drop)
+        let delete = |id| format!("DELETE FROM {} WHERE {}", self.table, has_id([id]));
+        let deletes = Vec::from_iter(unlocked.into_iter().map(delete));
+        self.one_by_one(&deletes).await.map(drop)
     }
 
     /// Releases leases of any consumer that have run out, a thousand at most, and returns how many. Their messages get

@@ -26,10 +26,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         message: &WaitingMessage<'_>,
         delay: Duration,
     ) -> sqlx::Result<()> {
-        let values = format!("VALUES ($1, $2, $3, $4, $5, {}, $7)", Db::now_plus("$6"));
         message
             .key
-            .query::<Db>(insert::<Db>(self.statements, &values))
+            .query::<Db>(Db::sql(self.statements).park.text())
             .text(message.source)
             .text(message.envelope.to_document().as_str())
             .bytes(&message.envelope.payload)

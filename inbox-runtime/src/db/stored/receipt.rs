@@ -8,16 +8,14 @@ use inbox_core::PayloadHash;
 use super::order::Aggregate;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::{is_blocking, storable};
+use crate::db::claim::storable;
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::Query;
+use crate::db::sql::RowwiseSql;
 use crate::db::time::microseconds;
 
 /// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
 const LATEST: u128 = 253_370_764_800_000_000;
-
-pub(in crate::db) const RECEIVED_COLUMNS: &str = "message_id, consumer_name, source, headers, payload, message_type, \
-    ordering_key, status, stored_at, received_at, not_before, next_attempt_at";
 
 /// A message to store.
 #[derive(Debug, Clone, Copy)]
@@ -48,16 +46,18 @@ pub struct Known {
 
 /// How a database takes many messages at once.
 pub trait Storing: Dialect {
-    /// The statement that `text` makes around the condition for these ids of a consumer.
-    fn by_ids<'a>(
+    /// Returns the `find_copies` statement for these ids of a consumer.
+    fn find_copies<'a>(
+        statements: &Self::Statements,
         consumer: &'a str,
         ids: &[&'a str],
-        text: impl FnOnce(&str) -> String,
     ) -> Query<'a, Self> {
-        let bound = list(0..ids.len(), |n| format!("${}", n + 2));
-        let query = Query::new(text(&format!(
-            "consumer_name = $1 AND message_id IN ({bound})"
-        )));
+        let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
+        let query = Query::new(
+            Self::sql(statements)
+                .find_copies
+                .fill(&[("ids", &parameters)]),
+        );
         ids.iter().copied().fold(query.id(consumer), Query::id)
     }
 
@@ -65,36 +65,35 @@ pub trait Storing: Dialect {
     fn insert(
         rows: &mut StoredRows<'_, Self>,
         new: &[Received<'_>],
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
-        async move {
-            let mut insert = Query::<Self>::new(format!(
-                "INSERT INTO {} ({RECEIVED_COLUMNS}) VALUES {}",
-                rows.table,
-                list(new.iter().enumerate(), values::<Self>),
-            ));
-            let envelopes = new.iter().map(|received| received.message.envelope);
-            let texts: Vec<_> = envelopes
-                .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
-                .collect();
-            for (
-                Received {
-                    message, aggregate, ..
-                },
-                (headers, kind),
-            ) in new.iter().zip(&texts)
-            {
-                insert = insert
-                    .id(message.key.message_id)
-                    .id(message.key.consumer)
-                    .text(message.source)
-                    .text(headers.as_str())
-                    .bytes(&message.envelope.payload)
-                    .text(kind.as_deref())
-                    .id(aggregate.map(Aggregate::as_str));
-            }
-            insert.uncached().execute(rows.conn).await
-        }
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
+}
+
+/// Implements [`Storing::insert`] with a list of values for each message.
+pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
+    conn: &mut Db::Connection,
+    sql: &RowwiseSql,
+    new: &[Received<'_>],
+) -> sqlx::Result<u64> {
+    let rows = list(new.iter().enumerate(), |(n, received)| {
+        values(sql, n, received)
+    });
+    let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
+    let envelopes = new.iter().map(|received| received.message.envelope);
+    let texts: Vec<_> = envelopes
+        .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
+        .collect();
+    for (received, (headers, kind)) in new.iter().zip(&texts) {
+        let message = &received.message;
+        insert = insert
+            .id(message.key.message_id)
+            .id(message.key.consumer)
+            .text(message.source)
+            .text(headers.as_str())
+            .bytes(&message.envelope.payload)
+            .text(kind.as_deref())
+            .id(received.aggregate.map(Aggregate::as_str));
     }
+    insert.uncached().execute(conn).await
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
@@ -120,18 +119,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
         let consumer = batch.first().map_or("", |first| first.message.key.consumer);
         let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
-        let tables = Db::table_names(self.statements);
-        let select = Db::by_ids(consumer, &ids, |by_ids| {
-            format!(
-                "SELECT message_id, status, payload FROM {messages} WHERE {by_ids} \
-                 UNION ALL SELECT message_id, 'dead', payload FROM {dead_letters} WHERE {by_ids} AND {is_blocking} \
-                 UNION ALL SELECT message_id, NULL, payload_hash FROM {processed} WHERE {by_ids}",
-                messages = self.table,
-                dead_letters = tables.dead_letters,
-                is_blocking = is_blocking(),
-                processed = tables.processed,
-            )
-        });
+        let select = Db::find_copies(self.statements, consumer, &ids);
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
         // Planned each time, because the tables grow from nothing.
         for row in select.uncached().all(self.conn).await? {
@@ -161,17 +149,18 @@ impl<Db: Storing> StoredRows<'_, Db> {
 }
 
 /// The values of the n-th row.
-fn values<Db: Dialect>((n, received): (usize, &Received<'_>)) -> String {
+fn values(sql: &RowwiseSql, n: usize, received: &Received<'_>) -> String {
     const BOUND: usize = 7;
-    let bound = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
-    let status = received.aggregate.map_or("pending", |_| "waiting");
-    let now = Db::CURRENT_TIME;
-    let times = match received.due() {
-        None => format!("NULL, {now}"),
-        Some(moment) => {
-            let at = Db::now_plus(&format!("({moment} - ({}))", Db::epoch_microseconds(now)));
-            format!("{at}, {}({now}, {at})", Db::GREATEST)
-        }
-    };
-    format!("({bound}, '{status}', {now}, {now}, {times})")
+    let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
+    let parameters = ("parameters", &*parameters);
+    let status = (
+        "status",
+        received.aggregate.map_or("pending", |_| "waiting"),
+    );
+    match received.due() {
+        None => sql.store_row.fill(&[parameters, status]),
+        Some(due) => sql
+            .store_scheduled_row
+            .fill(&[parameters, status, ("due", &due.to_string())]),
+    }
 }

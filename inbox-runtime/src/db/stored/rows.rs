@@ -43,20 +43,13 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
         changed::<Db>(self.conn, update).await
     }
 
-    /// Runs a statement once for each condition, in one round trip. For a list of ids MariaDB scans a small table, and
+    /// Runs statements that each change one row, in one round trip. For a list of ids MariaDB scans a small table, and
     /// a DELETE or an UPDATE with a snapshot then waits for the rows of others.
-    pub(super) async fn one_by_one(
-        &mut self,
-        statement: &str,
-        conditions: impl Iterator<Item = String>,
-    ) -> sqlx::Result<usize> {
-        let all: Vec<_> = conditions
-            .map(|condition| format!("{statement} WHERE {condition}"))
-            .collect();
-        if all.is_empty() {
+    pub(super) async fn one_by_one(&mut self, statements: &[String]) -> sqlx::Result<usize> {
+        if statements.is_empty() {
             return Ok(0);
         }
-        changed::<Db>(self.conn, all.join("; ")).await
+        changed::<Db>(self.conn, statements.join("; ")).await
     }
 
     /// Narrows a condition to the rows that nobody else has locked, so that one row never holds up the others.

@@ -1,0 +1,58 @@
+-- Counting, parking and dead-lettering messages that failed. See ../README.md for the format.
+
+-- name: count_attempt
+-- Adds {failures} (0 or 1) and {starts} (1, 0 or -1) to a message's counts. A new row gets {first_starts}, which is
+-- {starts} but at least 0.
+-- $1 message id, $2 consumer, $3 the error text or NULL.
+INSERT INTO {attempts} (message_id, consumer_name, attempts, starts, last_failure)
+VALUES ($1, $2, {failures}, {first_starts}, COALESCE($3, ''))
+ON DUPLICATE KEY UPDATE
+    {attempts}.attempts = IF(TRUE, {attempts}.attempts + {failures}, {attempts}.attempts),
+    {attempts}.starts = IF(TRUE, GREATEST({attempts}.starts + {starts}, 0), {attempts}.starts),
+    {attempts}.last_failure = IF(TRUE, COALESCE($3, {attempts}.last_failure), {attempts}.last_failure),
+    {attempts}.last_failed_at = IF(TRUE, UTC_TIMESTAMP(6), {attempts}.last_failed_at);
+
+-- name: park
+-- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
+-- the server assigns from left to right.
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type)
+VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7)
+ON DUPLICATE KEY UPDATE
+    {messages}.source = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        VALUES(source), {messages}.source),
+    {messages}.headers = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        VALUES(headers), {messages}.headers),
+    {messages}.payload = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        VALUES(payload), {messages}.payload),
+    {messages}.message_type = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        VALUES(message_type), {messages}.message_type),
+    {messages}.stored_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        UTC_TIMESTAMP(6), {messages}.stored_at),
+    {messages}.next_attempt_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        VALUES(next_attempt_at), {messages}.next_attempt_at),
+    {messages}.claimed_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        NULL, {messages}.claimed_at),
+    {messages}.claimed_by = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        NULL, {messages}.claimed_by),
+    {messages}.claim_token = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        NULL, {messages}.claim_token),
+    {messages}.done_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')), NULL, {messages}.done_at),
+    {messages}.lost_leases = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        0, {messages}.lost_leases),
+    {messages}.status = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
+        'pending', {messages}.status);
+
+-- name: dead_letter
+-- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
+-- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
+INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
+    handler, reason, failure, attempts, headers, payload, first_failed_at)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
+    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)))
+ON DUPLICATE KEY UPDATE
+    {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
+    {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
+    {dead_letters}.handler = IF({reopens}, VALUES(handler), {dead_letters}.handler),
+    {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
+    {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),
+    {dead_letters}.replayed_at = IF({reopens}, NULL, {dead_letters}.replayed_at);

@@ -1,0 +1,81 @@
+-- The relay's reads and updates of the outbox. The INSERT is in `inbox-core`. See ../README.md for the format.
+
+-- name: take_pending
+-- Reads the oldest new messages, with payloads of up to {small} bytes. One may go unless its ordering key is blocked.
+-- The status is a range so that only the index on (status, id) has this order.
+SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
+    attempts,
+    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
+    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', unroutable_since)) AS unroutable_for,
+    length(payload) AS bytes, held_key,
+    CASE WHEN (SELECT 1 FROM {outbox} AS line WHERE line.held_key = taken.ordering_key LIMIT 1) IS NULL
+        THEN 1 ELSE 0 END AS may_go
+FROM {outbox} AS taken
+WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
+ORDER BY status, id LIMIT {limit};
+
+-- name: take_due
+-- Reads delayed and failed messages that are due.
+SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
+    attempts,
+    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
+    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', unroutable_since)) AS unroutable_for,
+    length(payload) AS bytes, held_key,
+    CASE WHEN TRUE THEN 1 ELSE 0 END AS may_go
+FROM {outbox} AS taken
+WHERE next_attempt_at <= UTC_TIMESTAMP(6)
+ORDER BY next_attempt_at LIMIT {limit};
+
+-- name: take_blocked
+-- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.
+SELECT * FROM (
+    SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
+        attempts,
+        (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
+        - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', unroutable_since)) AS unroutable_for,
+        length(payload) AS bytes, held_key,
+        CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= UTC_TIMESTAMP(6))
+            THEN 1 ELSE 0 END AS may_go
+    FROM {outbox} WHERE held_key = {key}
+    ORDER BY id LIMIT {limit}
+) AS line;
+
+-- name: record_sent_unblocked
+-- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update. COALESCE
+-- and length() keep the server from using an index that leads to the rows of open transactions.
+UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), held_key = NULL, next_attempt_at = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND length(held_key) IS NULL;
+
+-- name: record_sent
+-- Marks confirmed messages as sent.
+UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), held_key = NULL, next_attempt_at = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+
+-- name: record_postponed
+-- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
+-- delay does not count as lag. It comes first, because the server assigns from left to right.
+UPDATE {outbox}
+SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+    status = 'waiting', held_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+
+-- name: record_retry
+-- Like `record_postponed`, and counts the failure $1.
+UPDATE {outbox}
+SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+    status = 'waiting', held_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND,
+    attempts = attempts + 1, failure = $1,
+    unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, UTC_TIMESTAMP(6)) END
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+
+-- name: record_dead
+-- Records the permanent failure $1.
+UPDATE {outbox}
+SET status = 'dead', attempts = attempts + 1, failure = $1, held_key = CASE WHEN {holds_key} THEN ordering_key END,
+    next_attempt_at = NULL, unroutable_since = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+
+-- name: record_blocked
+-- Queues messages behind an earlier one with the same ordering key.
+UPDATE {outbox} SET status = 'waiting', held_key = ordering_key, next_attempt_at = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';

@@ -1,0 +1,76 @@
+-- Storing messages and leasing them to workers. See ../README.md for the format.
+
+-- name: find_copies
+-- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids.
+SELECT message_id, status, payload FROM {messages}
+WHERE consumer_name = $1 AND message_id IN ({ids})
+UNION ALL
+SELECT message_id, 'dead', payload FROM {dead_letters}
+WHERE consumer_name = $1 AND message_id IN ({ids})
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+UNION ALL
+SELECT message_id, NULL, payload_hash FROM {processed}
+WHERE consumer_name = $1 AND message_id IN ({ids});
+
+-- name: store
+-- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
+    ordering_key, status, stored_at, received_at, not_before, next_attempt_at)
+VALUES {rows};
+
+-- name: store_row
+-- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
+({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
+    NULL, UTC_TIMESTAMP(6));
+
+-- name: store_scheduled_row
+-- A message that is due {due} microseconds after 1970.
+({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
+    UTC_TIMESTAMP(6) + INTERVAL ({due} - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))) MICROSECOND,
+    GREATEST(UTC_TIMESTAMP(6),
+    UTC_TIMESTAMP(6) + INTERVAL ({due} - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))) MICROSECOND));
+
+-- name: select_due
+-- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
+SELECT id, message_id, source, headers, ordering_key, payload,
+    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
+    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', received_at)),
+    lost_leases,
+    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
+    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', NULLIF(stored_at, received_at)))
+FROM {messages}
+WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= UTC_TIMESTAMP(6)
+ORDER BY next_attempt_at, id LIMIT $2
+FOR UPDATE SKIP LOCKED;
+
+-- name: lease
+-- Leases rows to the worker $1 for $2 microseconds. {nonce} is the random part of the tokens.
+UPDATE {messages}
+SET status = 'processing', claimed_by = $1, claim_token = concat('{nonce}', id),
+    claimed_at = UTC_TIMESTAMP(6), next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL $2 MICROSECOND
+WHERE id IN ({ids});
+
+-- name: renew
+-- Extends leases to {duration} microseconds from now. {ids} are the rows that a SELECT with SKIP LOCKED has just found
+-- under their tokens.
+UPDATE {messages}
+SET claimed_at = UTC_TIMESTAMP(6), next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {duration} MICROSECOND
+WHERE id IN ({ids});
+
+-- name: end_lease
+-- Sets a leased message to `done`, `dead` or `stopped` in the worker's transaction. The head of an ordering key keeps
+-- `claimed_at` until the next message has been made pending.
+UPDATE {messages}
+SET status = '{status}', next_attempt_at = UTC_TIMESTAMP(6), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN UTC_TIMESTAMP(6) END
+WHERE id IN ({id}) AND claim_token IN ('{token}');
+
+-- name: mark_done
+-- Marks leased messages as done whose claims are already committed. {ids} are the rows that a SELECT with SKIP LOCKED
+-- has just found under their tokens.
+UPDATE {messages}
+SET status = 'done', next_attempt_at = UTC_TIMESTAMP(6), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND true THEN UTC_TIMESTAMP(6) END
+WHERE id IN ({ids});

@@ -1,0 +1,63 @@
+-- Counting, parking and dead-lettering messages that failed. See ../README.md for the format.
+
+-- name: touch_attempts
+-- Runs before COMMIT above READ COMMITTED, where `history` misses a dead letter that was stored while the claim
+-- waited. Every such dead letter has a row of attempts, and a conflict with a row outside the snapshot is a
+-- serialization failure.
+INSERT INTO {attempts} (message_id, consumer_name, attempts, last_failure)
+SELECT message_id, consumer_name, 0, '' FROM {processed} WHERE ctid = ANY ({ctids})
+ON CONFLICT DO NOTHING;
+
+-- name: forget_attempts
+-- Deletes the failed attempts of the messages that are about to commit.
+DELETE FROM {attempts}
+WHERE (message_id, consumer_name) IN (SELECT message_id, consumer_name FROM {processed} WHERE ctid = ANY ({ctids}));
+
+-- name: count_attempt
+-- Adds {failures} (0 or 1) and {starts} (1, 0 or -1) to a message's counts. A new row gets {first_starts}, which is
+-- {starts} but at least 0.
+-- $1 message id, $2 consumer, $3 the error text or NULL.
+INSERT INTO {attempts} (message_id, consumer_name, attempts, starts, last_failure)
+VALUES ($1, $2, {failures}, {first_starts}, COALESCE($3, ''))
+ON CONFLICT (message_id, consumer_name) DO UPDATE SET
+    attempts = {attempts}.attempts + {failures},
+    starts = GREATEST({attempts}.starts + {starts}, 0),
+    last_failure = COALESCE($3, {attempts}.last_failure),
+    last_failed_at = now()
+WHERE TRUE
+RETURNING attempts, starts;
+
+-- name: park
+-- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type)
+VALUES ($1, $2, $3, $4, $5, now() + $6 * interval '1 microsecond', $7)
+ON CONFLICT (message_id, consumer_name) DO UPDATE SET
+    source = excluded.source,
+    headers = excluded.headers,
+    payload = excluded.payload,
+    message_type = excluded.message_type,
+    stored_at = now(),
+    next_attempt_at = excluded.next_attempt_at,
+    claimed_at = NULL,
+    claimed_by = NULL,
+    claim_token = NULL,
+    done_at = NULL,
+    lost_leases = 0,
+    status = 'pending'
+WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
+
+-- name: dead_letter
+-- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
+-- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
+INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
+    handler, reason, failure, attempts, headers, payload, first_failed_at)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
+    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), now()))
+ON CONFLICT (entry_key) DO UPDATE SET
+    reason = excluded.reason,
+    failure = excluded.failure,
+    handler = excluded.handler,
+    attempts = GREATEST({dead_letters}.attempts, $9),
+    last_failed_at = now(),
+    replayed_at = NULL
+WHERE {reopens};

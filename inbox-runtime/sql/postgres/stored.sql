@@ -1,0 +1,83 @@
+-- Storing messages and leasing them to workers. See ../README.md for the format.
+
+-- name: find_copies
+-- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids.
+SELECT message_id, status, payload FROM {messages}
+WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
+UNION ALL
+SELECT message_id, 'dead', payload FROM {dead_letters}
+WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+UNION ALL
+SELECT message_id, NULL, payload_hash FROM {processed}
+WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
+
+-- name: store
+-- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
+    ordering_key, status, stored_at, received_at, not_before, next_attempt_at)
+SELECT id, consumer, source, headers, payload, type, key,
+    CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, now(), now(),
+    timestamptz 'epoch' + due * interval '1 microsecond',
+    GREATEST(now(), timestamptz 'epoch' + due * interval '1 microsecond')
+FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due);
+
+-- name: lease
+-- Leases up to $2 due messages of the consumer $1 to the worker $3 for $5 microseconds. $4 is the random part of the
+-- tokens. Texts are returned as bytes, which is how they are read on every database.
+PREPARE {name} (text, bigint, text, text, bigint) AS
+UPDATE {messages}
+SET status = 'processing', claimed_by = $3, claim_token = concat($4, id),
+    claimed_at = now(), next_attempt_at = now() + $5 * interval '1 microsecond'
+WHERE id = ANY (ARRAY (
+    SELECT id
+    FROM {messages}
+    WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= now()
+    ORDER BY next_attempt_at, id LIMIT $2
+    FOR UPDATE SKIP LOCKED
+))
+RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'),
+    convert_to(ordering_key, 'UTF8'), payload,
+    ((extract(epoch FROM now()) * 1000000)::bigint)
+    - ((extract(epoch FROM received_at) * 1000000)::bigint),
+    lost_leases,
+    ((extract(epoch FROM now()) * 1000000)::bigint)
+    - ((extract(epoch FROM NULLIF(stored_at, received_at)) * 1000000)::bigint);
+
+-- name: done
+-- Marks the rows $1 as done in the handler's transaction, and returns no row. Like the fence it divides by zero, if a
+-- row no longer has its token in $2.
+PREPARE {name} (bigint[], text[]) AS
+WITH ended AS (
+    UPDATE {messages}
+    SET status = 'done', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
+        claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
+        done_at = CASE WHEN ordering_key IS NULL AND true THEN now() END
+    WHERE id = ANY ((SELECT $1)::bigint[]) AND claim_token = ANY ((SELECT $2)::text[])
+        AND message_id <> ANY (array_fill(''::varchar, '{1000}'))
+    RETURNING 1
+)
+SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0;
+
+-- name: renew
+-- Extends leases to {duration} microseconds from now.
+UPDATE {messages}
+SET claimed_at = now(), next_attempt_at = now() + {duration} * interval '1 microsecond'
+WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}) FOR UPDATE SKIP LOCKED);
+
+-- name: end_lease
+-- Sets a leased message to `done`, `dead` or `stopped` in the worker's transaction. The head of an ordering key keeps
+-- `claimed_at` until the next message has been made pending.
+UPDATE {messages}
+SET status = '{status}', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN now() END
+WHERE id IN ({id}) AND claim_token IN ('{token}');
+
+-- name: mark_done
+-- Marks leased messages as done whose claims are already committed.
+UPDATE {messages}
+SET status = 'done', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND true THEN now() END
+WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}) FOR UPDATE SKIP LOCKED);

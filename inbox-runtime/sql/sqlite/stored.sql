@@ -1,0 +1,84 @@
+-- Storing messages and leasing them to workers. See ../README.md for the format.
+
+-- name: find_copies
+-- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids.
+SELECT message_id, status, payload FROM {messages}
+WHERE consumer_name = $1 AND message_id IN ({ids})
+UNION ALL
+SELECT message_id, 'dead', payload FROM {dead_letters}
+WHERE consumer_name = $1 AND message_id IN ({ids})
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+UNION ALL
+SELECT message_id, NULL, payload_hash FROM {processed}
+WHERE consumer_name = $1 AND message_id IN ({ids});
+
+-- name: store
+-- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
+    ordering_key, status, stored_at, received_at, not_before, next_attempt_at)
+VALUES {rows};
+
+-- name: store_row
+-- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
+({parameters}, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'));
+
+-- name: store_scheduled_row
+-- A message that is due {due} microseconds after 1970.
+({parameters}, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds',
+        ({due} - (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)) / 1e6)),
+    max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds',
+        ({due} - (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)) / 1e6))));
+
+-- name: select_due
+-- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
+SELECT id, message_id, source, headers, ordering_key, payload,
+    (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)
+    - (CAST(strftime('%s', received_at, 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', received_at, 'auto'), 4) AS INTEGER) * 1000),
+    lost_leases,
+    (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)
+    - (CAST(strftime('%s', NULLIF(stored_at, received_at), 'auto') AS INTEGER) * 1000000
+        + CAST(substr(strftime('%f', NULLIF(stored_at, received_at), 'auto'), 4) AS INTEGER) * 1000)
+FROM {messages}
+WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
+    AND (julianday(next_attempt_at, 'auto') > julianday(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))) IS NOT TRUE
+ORDER BY next_attempt_at, id LIMIT $2;
+
+-- name: lease
+-- Leases rows to the worker $1 for $2 microseconds. {nonce} is the random part of the tokens.
+UPDATE {messages}
+SET status = 'processing', claimed_by = $1, claim_token = concat('{nonce}', id),
+    claimed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $2 / 1e6))
+WHERE id IN ({ids});
+
+-- name: renew
+-- Extends leases to {duration} microseconds from now.
+UPDATE {messages}
+SET claimed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {duration} / 1e6))
+WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}));
+
+-- name: end_lease
+-- Sets a leased message to `done`, `dead` or `stopped` in the worker's transaction. The head of an ordering key keeps
+-- `claimed_at` until the next message has been made pending.
+UPDATE {messages}
+SET status = '{status}', next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
+WHERE id IN ({id}) AND claim_token IN ('{token}');
+
+-- name: mark_done
+-- Marks leased messages as done whose claims are already committed.
+UPDATE {messages}
+SET status = 'done', next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), claimed_by = NULL, claim_token = NULL,
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND true THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
+WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}));
