@@ -1,5 +1,5 @@
 # Rules for Prometheus. Nothing is lost while one of these fires, but something waits for a person: see `inbox status`.
-# Figures of the tables are the same in all processes of a job, so they are taken by `max`.
+# MessageCounts of the tables are the same in all processes of a job, so they are taken by `max`.
 groups:
   - name: inbox
     rules:

@@ -23,7 +23,7 @@ pub struct Tables {
     attempts: String,
     messages: String,
     locks: String,
-    replays: String,
+    audit: String,
     outbox: String,
     steps: String,
     reports: String,
@@ -39,7 +39,7 @@ impl Default for Tables {
             attempts: "inbox_attempts".to_owned(),
             messages: "inbox_messages".to_owned(),
             locks: "inbox_locks".to_owned(),
-            replays: "inbox_replays".to_owned(),
+            audit: "inbox_audit".to_owned(),
             outbox: "inbox_outbox".to_owned(),
             steps: "inbox_steps".to_owned(),
             reports: "inbox_reports".to_owned(),
@@ -94,10 +94,10 @@ impl Tables {
         self
     }
 
-    /// Names the table that records replays of stored messages (default `inbox_replays`). Inboxes may share it.
+    /// Names the table that records the changes of operators (default `inbox_audit`). Inboxes may share it.
     #[must_use]
-    pub fn replays(mut self, name: impl Into<String>) -> Self {
-        self.replays = name.into();
+    pub fn audit(mut self, name: impl Into<String>) -> Self {
+        self.audit = name.into();
         self
     }
 
@@ -140,7 +140,7 @@ impl Tables {
             attempts: named("attempts"),
             messages: named("messages"),
             locks: named("locks"),
-            replays: named("replays"),
+            audit: named("audit"),
             outbox: named("outbox"),
             steps: named("steps"),
             reports: named("reports"),
@@ -184,10 +184,10 @@ impl Tables {
         &self.locks
     }
 
-    /// The name of the table of replays.
+    /// The name of the audit table.
     #[must_use]
-    pub fn replays_name(&self) -> &str {
-        &self.replays
+    pub fn audit_name(&self) -> &str {
+        &self.audit
     }
 
     /// The name of the outbox.
@@ -261,7 +261,7 @@ impl Tables {
             ("table of attempts", self.attempts.as_str()),
             ("table of stored messages", self.messages.as_str()),
             ("table of locks", self.locks.as_str()),
-            ("table of replays", self.replays.as_str()),
+            ("audit table", self.audit.as_str()),
             ("outbox", self.outbox.as_str()),
             ("table of steps", self.steps.as_str()),
             ("table of reports", self.reports.as_str()),

@@ -8,9 +8,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::stored::{DryRunReport, Progress};
-use crate::admin::{OperatorError, dry_run};
-use crate::db::{Ended, InboxDatabase, Scan, Selection};
+use crate::admin::{Admin, AdminError, DryRunReport, Filter, Progress, dry_run};
+use crate::db::{Ended, InboxDatabase};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};
@@ -49,36 +48,63 @@ impl<Db: InboxDatabase> Inbox<Db> {
         self.cx.monitor.clone()
     }
 
-    /// Calls this inbox's handlers with the selected stored messages that are done, one at a time, and rolls back each
-    /// time. `progress` is called after each message. Nothing is consumed, counted or marked.
-    ///
-    /// **What a handler does outside its transaction is not rolled back**: see [dry run](crate::stored#dry-run).
-    ///
-    /// # Errors
-    ///
-    /// A database error outside the handler. A message that would fail is no error: the report has it.
-    pub async fn dry_run(
-        &self,
-        selection: &Selection,
-        progress: impl FnMut(Progress) + Send,
-    ) -> Result<DryRunReport, OperatorError> {
-        let scan = Scan::new(selection, Ended::Done);
-        dry_run(&self.cx, &self.any_source.handlers, scan, progress).await
+    /// Returns an [`Admin`] for this inbox's tables. It stays usable while the inbox runs, and afterwards.
+    #[must_use]
+    pub fn admin(&self) -> Admin<Db> {
+        Admin::of(&self.cx)
     }
 
-    /// Like [`dry_run`](Self::dry_run), with the selected stored messages that were given up, whether or not they stop
-    /// their aggregates: what a replay of their dead letters would come to.
+    /// Runs this inbox's handlers on processed stored messages and rolls back, to test a fix before a replay.
+    ///
+    /// The filter supports the same conditions as [`Messages::replay`](crate::admin::Messages::replay). `progress` is
+    /// called after each message. Nothing is consumed, counted or marked.
+    ///
+    /// **Effects outside the handler's transaction are not rolled back**: an email is sent, and a service is called.
+    /// [`Steps`](crate::Steps) return their stored results and make no calls.
+    ///
+    /// - Anything that would fail a real run is a failure, including a panic, a timeout and a deferred constraint.
+    /// - Each message runs alone, as a first attempt, on the current data. It does not see the writes of earlier ones.
+    /// - The handler takes real locks and uses up sequence numbers. On SQLite, workers wait for it.
+    /// - The database rejects a COMMIT by the handler. Behind a transaction pooler, a handler that has ended the
+    ///   transaction can still write afterwards, as in a real run.
     ///
     /// # Errors
     ///
-    /// As for [`dry_run`](Self::dry_run).
+    /// Returns an error if the filter is unsupported, or the database fails outside the handler. Messages that would
+    /// fail are listed in the report.
+    pub async fn dry_run(
+        &self,
+        filter: &Filter,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<DryRunReport, AdminError> {
+        dry_run(
+            &self.cx,
+            &self.any_source.handlers,
+            filter,
+            Ended::Done,
+            progress,
+        )
+        .await
+    }
+
+    /// Does a [`dry_run`](Self::dry_run) on dead-lettered stored messages, to show what replaying them would do.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`dry_run`](Self::dry_run).
     pub async fn dry_run_dead(
         &self,
-        selection: &Selection,
+        filter: &Filter,
         progress: impl FnMut(Progress) + Send,
-    ) -> Result<DryRunReport, OperatorError> {
-        let scan = Scan::new(selection, Ended::Dead);
-        dry_run(&self.cx, &self.any_source.handlers, scan, progress).await
+    ) -> Result<DryRunReport, AdminError> {
+        dry_run(
+            &self.cx,
+            &self.any_source.handlers,
+            filter,
+            Ended::Dead,
+            progress,
+        )
+        .await
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running

@@ -62,7 +62,7 @@
 //! | [`Publish`] | Lets any transaction of sqlx publish through the outbox, as [`Tx::publish`] does. |
 //! | [`TestInbox`](testing::TestInbox) | Runs your handlers in a test, with duplicates, crashes and a clock that you move. |
 //! | [`Monitor`] | Counts outcomes, and says whether the inbox is ready or needs attention. |
-//! | [`DeadLetters`](dead_letters::DeadLetters) | Lists, replays and discards the messages that were given up. |
+//! | [`Admin`] | Lists, replays and discards dead letters, and manages stored messages and the outbox. |
 //!
 //! # What is promised, and what is not
 //!
@@ -96,7 +96,7 @@
 //! | `testing` | no | [`testing`]: a kit for the tests of your handlers |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod admin;
+pub mod admin;
 pub mod brokers;
 mod config;
 mod connection;
@@ -118,13 +118,14 @@ mod signal;
 pub mod testing;
 mod wait;
 
-pub use admin::{OperatorError, dead_letters, outbox, stored};
+#[doc(inline)]
+pub use admin::{Admin, AdminError};
 pub use config::{BuildError, InboxBuilder};
 #[cfg(feature = "dashboard")]
 pub use console::Dashboard;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use console::command;
+pub use console::cli;
 pub use db::{InboxDatabase, MigrationError};
 pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables};
@@ -161,6 +162,13 @@ pub mod handler {
         Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase,
         Savepoint, SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
     };
+}
+
+/// Types for publishing through the outbox and for configuring its relay. See the [guide](guide::outbox).
+pub mod outbox {
+    pub use crate::model::RelayPolicy;
+    #[doc(inline)]
+    pub use inbox_core::{CAUSATION_ID, Publishing};
 }
 
 /// What a [`Monitor`] answers, and what carries traces.

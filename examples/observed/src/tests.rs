@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{Running, eventually};
 use inbox_runtime::Tables;
-use inbox_runtime::dead_letters::{DeadLetters, Replay};
+use inbox_runtime::admin::{Admin, ReplayOutcome};
 use opentelemetry_sdk::trace::SpanData;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -93,10 +93,16 @@ async fn a_trace_goes_on_through_parking_replay_and_the_outbox() {
             .unwrap(),
     );
     send_order(&broker, 42);
-    let dead_letters = DeadLetters::open(pool, &Tables::default()).await.unwrap();
+    let dead_letters = Admin::open(pool, &Tables::default())
+        .await
+        .unwrap()
+        .dead_letters();
     eventually("a dead letter", || async {
         // Its parked row may not be gone yet.
-        matches!(dead_letters.replay(1, "ada").await, Ok(Replay::Queued))
+        matches!(
+            dead_letters.replay(1, "ada").await,
+            Ok(ReplayOutcome::Queued)
+        )
     })
     .await;
     eventually("four spans", || async { SPANS.lock().unwrap().len() >= 4 }).await;

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use inbox_runtime::admin::Admin;
 use inbox_runtime::{BoxError, Dashboard, InboxBuilder, Tables, shutdown_signal};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::net::TcpListener;
@@ -20,8 +21,7 @@ pub(crate) async fn show(
         .report_interval(Duration::from_millis(500))
         .build()
         .await?;
-    let page = Dashboard::open(pool, &Tables::default())
-        .await?
+    let page = Dashboard::new(Admin::open(pool, &Tables::default()).await?)
         .allow_changes(|_| Some("you".to_owned()));
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, 7878)).await {
         Ok(listener) => listener,

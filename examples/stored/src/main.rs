@@ -13,8 +13,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::stored::{ReplayRequest, Selection, StoredMessages};
 use inbox_runtime::{BoxError, Envelope, Inbox, Tables};
 use serde_json::json;
 use sqlx::Sqlite;
@@ -48,11 +48,11 @@ async fn week() -> Result<(), BoxError> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("invoices.db");
     let mut books = Books::open(&file).await?;
-    let stored = StoredMessages::open(books.pool.clone(), &Tables::default()).await?;
+    let admin = Admin::open(books.pool.clone(), &Tables::default()).await?;
 
     crash(&mut books, &file).await?;
-    dead_head(&mut books, &stored).await?;
-    replay(&mut books, &stored).await?;
+    dead_head(&mut books, &admin).await?;
+    replay(&mut books, &admin).await?;
     books.check(8 * 119 + 120).await
 }
 
@@ -102,36 +102,42 @@ async fn crash(books: &mut Books, file: &Path) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn dead_head(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<(), BoxError> {
+async fn dead_head(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
     println!(
         "\nTuesday: a new process goes on. The interrupted order comes back when its lease is over."
     );
     let inbox = release(&books.pool, FIRST).build().await?;
-    let stopped = run_during(inbox, async {
+    let blocked = run_during(inbox, async {
         books.watch(5).await?;
         loop {
-            match stored.stopped(None, None).await?.aggregates.pop() {
-                Some(aggregate) => return Ok(aggregate),
+            match admin
+                .messages()
+                .blocked(&Filter::new())
+                .await?
+                .entries
+                .pop()
+            {
+                Some(key) => return Ok(key),
                 None => sleep(RENDERING).await,
             }
         }
     })
     .await?;
-    let letter = stopped.dead_letter.ok_or("the head has no dead letter")?;
+    let letter = blocked.dead_letter.ok_or("the head has no dead letter")?;
     println!(
         "Customer {} is stopped at {} ({}), with {} more waiting.",
-        stopped.ordering_key, stopped.message_id, letter.failure, stopped.waiting
+        blocked.ordering_key, blocked.message_id, letter.failure, blocked.waiting
     );
 
     println!("\nWednesday: a release knows Austria, and the operator resumes that customer.");
     let inbox = release(&books.pool, WITH_AUSTRIA).build().await?;
-    stored.resume(stopped.head, "grace").await?;
+    admin.messages().resume(blocked.head, "grace").await?;
     run_during(inbox, books.watch(2)).await
 }
 
-async fn replay(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<(), BoxError> {
+async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
     println!("\nThursday: Germany's rate is 19 %, not 16. A dry run runs a fix and rolls it back.");
-    let orders = Selection::new().consumer("invoices");
+    let orders = Filter::new().consumer("invoices");
     let inbox = release(&books.pool, HASTY_FIX).build().await?;
     println!("The first fix: {}", inbox.dry_run(&orders, |_| {}).await?);
     let inbox = release(&books.pool, RIGHT).build().await?;
@@ -144,12 +150,12 @@ async fn replay(books: &mut Books, stored: &StoredMessages<Sqlite>) -> Result<()
     };
     println!(
         "\nFriday: {}.",
-        stored.replay(&orders, request, |_| {}).await?
+        admin.messages().replay(&orders, request, |_| {}).await?
     );
     run_during(inbox, books.watch(9)).await?;
     println!(
         "Once more, by mistake: {}.",
-        stored.replay(&orders, request, |_| {}).await?
+        admin.messages().replay(&orders, request, |_| {}).await?
     );
     Ok(())
 }

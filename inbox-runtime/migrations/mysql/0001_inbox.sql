@@ -92,19 +92,24 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
     name VARBINARY(255) NOT NULL PRIMARY KEY
 ) ENGINE = InnoDB;
 
--- One row per replay of stored messages. An interrupted replay continues after `last_row`.
--- These rows are never purged. Deleting one makes its replay id available again.
-CREATE TABLE IF NOT EXISTS inbox_replays (
-    replay_id      VARBINARY(255) NOT NULL,
-    messages_table VARBINARY(255) NOT NULL,
-    replayed_by    TEXT NOT NULL,
-    reason         TEXT NOT NULL,
-    selection      LONGTEXT NOT NULL,
-    messages       BIGINT NOT NULL,
-    last_row       BIGINT NOT NULL,
-    started_at     DATETIME(6) NOT NULL,
-    finished_at    DATETIME(6),
-    PRIMARY KEY (replay_id, messages_table)
+-- One row per change made by an operator. Each new row deletes those that are older than 90 days.
+--
+-- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
+-- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+CREATE TABLE IF NOT EXISTS inbox_audit (
+    audit_id        VARBINARY(255) NOT NULL,
+    messages_table  VARBINARY(255) NOT NULL,
+    actor           TEXT NOT NULL,
+    action          TEXT NOT NULL,
+    result          TEXT,
+    started_at      DATETIME(6) NOT NULL,
+    finished_at     DATETIME(6),
+    replay_reason   TEXT,
+    replay_filter   LONGTEXT,
+    replay_messages BIGINT,
+    replay_position BIGINT,
+    PRIMARY KEY (audit_id, messages_table),
+    KEY by_time (started_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
@@ -155,8 +160,7 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
 --
 --   process    the counters and health of one process for one minute
 --   retention  how long the rows of a consumer are kept
---   survey     the latest table statistics; the next are due at expires_at
---   act        a change made through the CLI or the dashboard
+--   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE IF NOT EXISTS inbox_reports (
     kind       VARBINARY(32) NOT NULL,
     name       VARBINARY(255) NOT NULL,

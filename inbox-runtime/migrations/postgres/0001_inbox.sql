@@ -93,20 +93,26 @@ CREATE TABLE inbox_locks (
     name text COLLATE "C" NOT NULL PRIMARY KEY
 );
 
--- One row per replay of stored messages. An interrupted replay continues after `last_row`.
--- These rows are never purged. Deleting one makes its replay id available again.
-CREATE TABLE inbox_replays (
-    replay_id      text COLLATE "C" NOT NULL,
-    messages_table text COLLATE "C" NOT NULL,
-    replayed_by    text NOT NULL,
-    reason         text NOT NULL,
-    selection      text NOT NULL,
-    messages       bigint NOT NULL,
-    last_row       bigint NOT NULL,
-    started_at     timestamptz NOT NULL,
-    finished_at    timestamptz,
-    PRIMARY KEY (replay_id, messages_table)
+-- One row per change made by an operator. Each new row deletes those that are older than 90 days.
+--
+-- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
+-- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+CREATE TABLE inbox_audit (
+    audit_id        text COLLATE "C" NOT NULL,
+    messages_table  text COLLATE "C" NOT NULL,
+    actor           text NOT NULL,
+    action          text NOT NULL,
+    result          text,
+    started_at      timestamptz NOT NULL,
+    finished_at     timestamptz,
+    replay_reason   text,
+    replay_filter   text,
+    replay_messages bigint,
+    replay_position bigint,
+    PRIMARY KEY (audit_id, messages_table)
 );
+
+CREATE INDEX inbox_audit_time ON inbox_audit (started_at);
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
 --
@@ -156,8 +162,7 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (written_at);
 --
 --   process    the counters and health of one process for one minute
 --   retention  how long the rows of a consumer are kept
---   survey     the latest table statistics; the next are due at expires_at
---   act        a change made through the CLI or the dashboard
+--   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE inbox_reports (
     kind       text COLLATE "C" NOT NULL,
     name       text COLLATE "C" NOT NULL,

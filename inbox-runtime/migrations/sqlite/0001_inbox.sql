@@ -91,20 +91,26 @@ CREATE TABLE inbox_locks (
     name TEXT NOT NULL PRIMARY KEY
 );
 
--- One row per replay of stored messages. An interrupted replay continues after `last_row`.
--- These rows are never purged. Deleting one makes its replay id available again.
-CREATE TABLE inbox_replays (
-    replay_id      TEXT NOT NULL,
-    messages_table TEXT NOT NULL,
-    replayed_by    TEXT NOT NULL,
-    reason         TEXT NOT NULL,
-    selection      TEXT NOT NULL,
-    messages       INTEGER NOT NULL,
-    last_row       INTEGER NOT NULL,
-    started_at     TEXT NOT NULL,
-    finished_at    TEXT,
-    PRIMARY KEY (replay_id, messages_table)
+-- One row per change made by an operator. Each new row deletes those that are older than 90 days.
+--
+-- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
+-- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+CREATE TABLE inbox_audit (
+    audit_id        TEXT NOT NULL,
+    messages_table  TEXT NOT NULL,
+    actor           TEXT NOT NULL,
+    action          TEXT NOT NULL,
+    result          TEXT,
+    started_at      TEXT NOT NULL,
+    finished_at     TEXT,
+    replay_reason   TEXT,
+    replay_filter   TEXT,
+    replay_messages INTEGER,
+    replay_position INTEGER,
+    PRIMARY KEY (audit_id, messages_table)
 );
+
+CREATE INDEX inbox_audit_time ON inbox_audit (started_at);
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
 --
@@ -154,8 +160,7 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (written_at);
 --
 --   process    the counters and health of one process for one minute
 --   retention  how long the rows of a consumer are kept
---   survey     the latest table statistics; the next are due at expires_at
---   act        a change made through the CLI or the dashboard
+--   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE inbox_reports (
     kind       TEXT NOT NULL,
     name       TEXT NOT NULL,

@@ -3,10 +3,11 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use super::stored::Progress;
-use super::{Access, OperatorError};
+use super::messages::STORED;
+use super::validate::check_filter;
+use super::{Admin, AdminError, Filter, Progress};
 use crate::connection::release;
-use crate::db::{FailureText, InboxDatabase, RowKey, Scan};
+use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
 use crate::model::{Context, Registered};
 use crate::process;
 
@@ -52,19 +53,25 @@ pub struct DryRunFailure {
 pub(crate) async fn dry_run<Db: InboxDatabase>(
     cx: &Context<Db>,
     handlers: &[Arc<Registered<Db>>],
-    mut scan: Scan<'_>,
+    filter: &Filter,
+    ended: Ended,
     mut progress: impl FnMut(Progress) + Send,
-) -> Result<DryRunReport, OperatorError> {
-    let access = Access::of(cx);
-    let total = access.measure(&mut scan).await?;
+) -> Result<DryRunReport, AdminError> {
+    check_filter(filter, "a dry run", &[STORED])?;
+    let (admin, mut scan) = (Admin::of(cx), Scan::new(filter, ended));
+    let total = admin
+        .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
+        .await?;
     let mut report = DryRunReport::default();
     loop {
-        let batch = access.next_rows(&scan, BATCH_SIZE).await?;
+        let batch = admin
+            .read_messages(|rows, _| Box::pin(rows.next_rows(&scan, BATCH_SIZE)))
+            .await?;
         let Some(last) = batch.last() else {
             return Ok(report);
         };
         scan.continue_after(last);
-        let reading = access.read_rows(|rows, _| Box::pin(rows.contents(&batch)));
+        let reading = admin.read_messages(|rows, _| Box::pin(rows.contents(&batch)));
         let mut session = None;
         for (row, content) in reading.await? {
             let result = process::dry_run(cx, handlers, &mut session, &row, &content).await?;

@@ -1,195 +1,159 @@
-//! Why an operator's act can fail.
-
-use std::fmt;
+//! The error type of `Admin`.
 
 use inbox_core::InvalidTableNames;
 
 use crate::db::{DeadLetterReason, ReplayRecord};
 
-/// Why an operator's act could not be done. Nothing was changed then, unless it says otherwise.
+/// An error from an [`Admin`](super::Admin) method.
+///
+/// An action on a single entry has changed nothing, unless the error is [`CommitInDoubt`](Self::CommitInDoubt). A bulk
+/// action keeps the changes that it made before the error, and can be run again.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
-pub enum OperatorError {
-    /// A table or schema name cannot be used.
+pub enum AdminError {
+    /// A table or schema name is invalid.
     #[error(transparent)]
     Names(#[from] InvalidTableNames),
-    /// The tables are missing or older than this version, or the database cannot hold an inbox.
+    /// The tables are missing or outdated, or the database cannot hold an inbox.
     #[error("the inbox tables cannot be opened: {}", problems.join("; "))]
     Unusable {
         /// One sentence for each problem.
         problems: Vec<String>,
     },
-    /// A text cannot be stored, such as the operator's name.
-    #[error("{text:?} cannot be noted as {what}: {problem}")]
+    /// The filter has a condition that this method does not support.
+    #[error("the filter condition `{condition}` does not apply to {operation}")]
+    UnsupportedFilter {
+        /// The name of the [`Filter`](super::Filter) method that set the condition.
+        condition: &'static str,
+        /// The operation, for example "listing dead letters".
+        operation: &'static str,
+    },
+    /// A text argument, such as the operator's name, is blank or cannot be stored.
+    #[error("{text:?} is not a valid {what}: {problem}")]
     InvalidText {
-        /// What the text was to say.
+        /// The role of the text.
         what: &'static str,
         /// The text.
         text: String,
         /// What is wrong with it.
         problem: String,
     },
-    /// There is no such dead letter.
-    #[error(
-        "there is no dead letter {id}: it was discarded, or the number is another one; list them"
-    )]
-    Unknown {
-        /// The number asked for.
+    /// The dead letter does not exist.
+    #[error("dead letter {id} does not exist; it may have been discarded")]
+    DeadLetterNotFound {
+        /// The requested id.
         id: i64,
     },
-    /// Its claim stays, so an ordinary replay would be a duplicate.
+    /// The dead letter's message has a claim, so a normal replay would be a duplicate.
     #[error(
-        "dead letter {id} (`{reason}`) is not replayed without force, because {why}; see to it by hand and discard the \
-         entry, or withdraw the claim and run the handler with `replay_anyway`"
+        "dead letter {id} (`{reason}`) can only be replayed by force, because {why}; fix the data by hand and discard \
+         it, or run the handler again with `force_replay`"
     )]
     NeedsForce {
-        /// The entry.
+        /// The dead letter.
         id: i64,
         /// Its reason.
         reason: DeadLetterReason,
-        /// What has to be decided.
+        /// Why a replay is not safe.
         why: &'static str,
     },
-    /// Another open entry has the same consumer and message id, and only one of them can be processed.
+    /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(
-        "dead letter {id} cannot be replayed: dead letter {other} is open under the same consumer and message id; discard \
-         the one that is not wanted"
+        "dead letter {id} cannot be replayed: dead letter {other} is open with the same consumer and message id; \
+         discard one of them"
     )]
-    Beside {
-        /// The entry.
+    Conflict {
+        /// The dead letter.
         id: i64,
         /// The other one.
         other: i64,
     },
-    /// It was opened again, or replayed, while it was being discarded.
+    /// The dead letter was reopened or replayed while it was being discarded.
     #[error(
-        "dead letter {id} was opened again or replayed while it was being discarded; look at it, then decide again"
+        "dead letter {id} was reopened or replayed while it was being discarded; check it and try again"
     )]
     Changed {
-        /// The entry.
+        /// The dead letter.
         id: i64,
     },
-    /// The message does not hold up an aggregate.
+    /// The stored message does not block an ordering key.
     #[error(
-        "stored message {head} stops no aggregate: it was resumed, skipped or discarded, or the number is another one; \
-         list the stopped aggregates"
+        "stored message {head} does not block an ordering key; it may have been resumed, skipped or discarded"
     )]
-    NotStopped {
-        /// The number asked for.
+    NotBlocked {
+        /// The requested id.
         head: i64,
     },
-    /// The head of a stopped aggregate has no open dead letter that could be replayed.
+    /// The message that blocks an ordering key has no open dead letter to replay.
     #[error(
         "stored message {head} cannot be resumed: its dead letter was deleted or closed by hand; skip it"
     )]
     NoDeadLetter {
-        /// The head.
+        /// The stored message.
         head: i64,
     },
-    /// The outbox has no such message that could be retried or discarded.
-    #[error(
-        "the outbox has no {wanted} {id}: it was sent, retried or discarded, or the number is another one; list them"
-    )]
+    /// The outbox has no such message to retry or discard.
+    #[error("the outbox has no {wanted} {id}; it may have been sent, retried or discarded")]
     NotInOutbox {
-        /// The number asked for.
+        /// The requested id.
         id: i64,
-        /// What the act takes, such as "dead letter".
+        /// The kind of message that the action needs, for example "dead letter".
         wanted: &'static str,
     },
-    /// The id belongs to a replay of other messages.
+    /// The replay id was already used with a different filter.
     #[error(
-        "the replay id {:?} was used by {:?} for another selection, {}; choose a new id, or give that selection to continue",
-        record.id, record.by, record.selection
+        "the replay id {:?} was used by {:?} with a different filter, {}; choose a new id, or use that filter to continue",
+        record.id, record.by, record.filter
     )]
     ReplayIdUsed {
         /// The replay that has the id.
         record: Box<ReplayRecord>,
     },
-    /// A transaction on the same message did not end in time.
-    #[error(
-        "{subject} is in use: a message that it concerns is in flight, or somebody else acts on it; try again"
-    )]
+    /// Another transaction on the same message did not end in time.
+    #[error("{subject} is in use by a message in flight or by another operator; try again")]
     Busy {
-        /// What was acted on, such as "dead letter 7".
+        /// The target of the action, for example "dead letter 7".
         subject: String,
-        /// What the database answered, if it did.
+        /// The database's error, if there was one.
         #[source]
         source: Option<sqlx::Error>,
     },
-    /// The connection was lost while COMMIT was under way, so that it may have taken effect.
-    #[error("whether {subject} was changed is not known; do it again: it is never done twice")]
-    Unconfirmed {
-        /// What was acted on, such as "dead letter 7".
+    /// The connection was lost during COMMIT, so the change may have been made.
+    #[error("it is unknown whether {subject} was changed; repeating the action is safe")]
+    CommitInDoubt {
+        /// The target of the action, for example "dead letter 7".
         subject: String,
-        /// What the database or the connection answered, if anything.
-        #[source]
-        source: Option<sqlx::Error>,
+        /// The error of the COMMIT.
+        source: sqlx::Error,
     },
-    /// Nobody has said how long rows are kept.
+    /// No inbox has recorded how long rows are kept, so nothing can be purged.
     #[error(
         "no inbox has stored its retention in these tables, and a shorter one would let redeliveries run twice; let one \
          run for some seconds, with a source and its `report_interval`"
     )]
     NoRetention,
-    /// A statement took too long.
-    #[error("{what} took longer than its limit")]
-    Hung {
-        /// What took so long.
-        what: &'static str,
-    },
-    /// The database answered with an error.
+    /// A statement failed or timed out.
     #[error("the database failed")]
     Database(#[from] sqlx::Error),
 }
 
-inbox_core::debug_in_words!(OperatorError);
+inbox_core::debug_in_words!(AdminError);
 
-impl OperatorError {
-    /// Whether it is about one entry, so that the next one can be tried.
+impl AdminError {
+    /// Returns `true` if a bulk action can continue with the next entry.
     pub(super) const fn concerns_one_entry(&self) -> bool {
         matches!(
             self,
-            Self::Unknown { .. }
+            Self::DeadLetterNotFound { .. }
                 | Self::NeedsForce { .. }
-                | Self::Beside { .. }
+                | Self::Conflict { .. }
                 | Self::Changed { .. }
                 | Self::Busy { .. }
         )
     }
-}
 
-/// What a transaction acts on, for its errors.
-#[derive(Clone, Copy)]
-pub(super) enum Subject<'a> {
-    DeadLetter(i64),
-    Head(i64),
-    Replay(&'a str),
-    Outbox,
-    #[cfg(feature = "dashboard")]
-    Waiting,
-}
-
-impl Subject<'_> {
-    pub(super) fn busy(self, source: Option<sqlx::Error>) -> OperatorError {
-        let subject = self.to_string();
-        OperatorError::Busy { subject, source }
-    }
-
-    pub(super) fn unconfirmed(self, source: Option<sqlx::Error>) -> OperatorError {
-        let subject = self.to_string();
-        OperatorError::Unconfirmed { subject, source }
-    }
-}
-
-impl fmt::Display for Subject<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::DeadLetter(id) => write!(f, "dead letter {id}"),
-            Self::Head(row) => write!(f, "stored message {row}"),
-            Self::Replay(id) => write!(f, "replay {id:?}"),
-            Self::Outbox => f.write_str("the outbox"),
-            #[cfg(feature = "dashboard")]
-            Self::Waiting => f.write_str("a waiting message"),
-        }
+    pub(super) fn busy(subject: &str, source: Option<sqlx::Error>) -> Self {
+        let subject = subject.to_owned();
+        Self::Busy { subject, source }
     }
 }

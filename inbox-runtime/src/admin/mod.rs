@@ -1,14 +1,37 @@
-//! Inspects and changes dead letters, stored messages and the outbox.
+//! Inspects and repairs an inbox through its database: dead letters, stored messages and the outbox.
+//!
+//! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
+//! everything that they do. Lists and bulk actions take a [`Filter`].
 
-mod access;
-pub mod dead_letters;
+mod dead_letters;
 mod dry_run;
 mod error;
-#[cfg(feature = "dashboard")]
-pub(crate) mod operator;
-pub mod outbox;
-pub mod stored;
+mod handle;
+mod messages;
+mod outbox;
+mod purge;
+mod results;
+mod status;
+mod transaction;
+mod validate;
 
-pub(crate) use access::Access;
+pub use dead_letters::{DeadLetters, ReplayOutcome};
 pub(crate) use dry_run::dry_run;
-pub use error::OperatorError;
+pub use dry_run::{DryRunFailure, DryRunReport};
+pub use error::AdminError;
+pub use handle::{Admin, CheckReport};
+pub use messages::{Messages, ReplayReport};
+pub use outbox::Outbox;
+pub use purge::Expired;
+pub use results::{BulkReport, Page, Progress};
+pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status, TableStats};
+
+#[doc(inline)]
+pub use crate::db::{
+    AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter,
+    OutboxEntry, OutboxSize, OutboxState, ReplayRecord, ReplayRequest, StoredDeadLetter,
+    StoredEntry, Unfinished, UnknownReason, WaitingEntry,
+};
+pub use crate::maintenance::reports::MessageCounts;
+#[doc(inline)]
+pub use inbox_core::InvalidDocument;

@@ -1,8 +1,8 @@
-//! The operator's command. `inbox --help` says what it does.
+//! The CLI. See `inbox --help`.
 
 use std::process::ExitCode;
 
-use inbox_runtime::command::{Command, Database};
+use inbox_runtime::cli::{Command, Database};
 
 // Here and not in the library, so that nobody else compiles it for three databases.
 #[tokio::main(flavor = "current_thread")]

@@ -321,7 +321,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// of another algorithm, is compared with nothing.
     ///
     /// Such an entry is replayed only by
-    /// [`replay_anyway`](crate::dead_letters::DeadLetters::replay_anyway).
+    /// [`force_replay`](crate::admin::DeadLetters::force_replay).
     pub const fn dead_letter_collisions(mut self) -> Self {
         self.config.settings.dead_letter_collisions = true;
         self

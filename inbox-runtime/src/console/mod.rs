@@ -1,11 +1,12 @@
-//! What an operator sees: the command and the page. Both show the same sheets, and do the same acts.
+//! The CLI and the dashboard. Both show the same tables and offer the same actions, using only the public API of `Admin`.
 #![cfg_attr(not(feature = "cli"), expect(dead_code))]
 
+mod action;
 #[cfg(feature = "cli")]
-pub mod command;
-mod page;
-mod readable;
-mod sheet;
-mod sheets;
+pub mod cli;
+mod dashboard;
+mod format;
+mod table;
+mod tables;
 
-pub use page::Dashboard;
+pub use dashboard::Dashboard;

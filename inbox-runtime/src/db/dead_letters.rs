@@ -1,15 +1,13 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
-use std::borrow::Cow;
-
 use super::attempts;
-use super::claim::{BY_KEY, ClaimKey, is_blocking, storable};
-use super::dialect::{Dialect, count_up_to};
+use super::claim::{BY_KEY, ClaimKey, is_blocking};
+use super::dialect::{Dialect, count_up_to, list};
 use super::driver::{Query, Row};
+use super::filter::{DeadLetterState, Filter};
 use super::time::{microseconds, moment};
 use crate::db::dead_letter::{
-    DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
-    DeadLetterState, ExistingEntry, StoredDeadLetter,
+    DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, StoredDeadLetter,
 };
 
 /// The table of dead letters. What changes an entry runs in the caller's transaction.
@@ -54,21 +52,23 @@ pub trait DeadLetterStore: Dialect {
         }
     }
 
-    /// How many entries meet the conditions of a query, on all pages.
+    /// Counts the entries that match a filter, up to its limit.
     fn count_dead_letters(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
-        query: &DeadLetterQuery,
-        most: u64,
+        filter: &Filter,
     ) -> impl Future<Output = sqlx::Result<u64>> + Send {
         async move {
             let select = |rows: &str| {
                 format!(
                     "SELECT {}",
-                    count_up_to(most.min(i64::MAX.unsigned_abs()), rows)
+                    count_up_to(
+                        filter.limit.map_or(i64::MAX.unsigned_abs(), u64::from),
+                        rows
+                    )
                 )
             };
-            let rows = search::<Self>(conn, statements, query, select).await?;
+            let rows = search::<Self>(conn, statements, filter, select).await?;
             rows.first().map_or(Ok(0), |row| row.integer(0))
         }
     }
@@ -77,21 +77,21 @@ pub trait DeadLetterStore: Dialect {
     fn list_dead_letters(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
-        query: &DeadLetterQuery,
+        filter: &Filter,
     ) -> impl Future<Output = sqlx::Result<Vec<DeadLetterEntry>>> + Send {
         async move {
-            let (beyond, direction) = match query.order {
-                DeadLetterOrder::NewestFirst => ('<', "DESC"),
-                DeadLetterOrder::OldestFirst => ('>', "ASC"),
+            let (beyond, direction) = match filter.oldest_first {
+                false => ('<', "DESC"),
+                true => ('>', "ASC"),
             };
-            let after = query.after.map(|id| format!("AND id {beyond} {id}"));
+            let after = filter.after.map(|id| format!("AND id {beyond} {id}"));
             let page = format!(
                 "{} ORDER BY id {direction} LIMIT {}",
                 after.unwrap_or_default(),
-                i64::from(query.page_size) + 1
+                filter.page_size() + 1
             );
             let select = |rows: &str| format!("SELECT {} FROM {rows} {page}", columns::<Self>());
-            let rows = search::<Self>(conn, statements, query, select).await?;
+            let rows = search::<Self>(conn, statements, filter, select).await?;
             rows.iter().map(entry).collect()
         }
     }
@@ -231,42 +231,47 @@ async fn find<Db: Dialect>(
     row.as_ref().map(entry).transpose()
 }
 
-/// Selects `columns` of the entries that meet the conditions of `query`.
+/// Selects `columns` of the entries that meet the conditions of `filter`.
 async fn search<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
-    query: &DeadLetterQuery,
+    filter: &Filter,
     select: impl FnOnce(&str) -> String,
 ) -> sqlx::Result<Vec<Row<Db>>> {
-    let mut conditions = String::from(match query.state {
+    let mut conditions = String::from(match filter.state.unwrap_or_default() {
         DeadLetterState::Open => "replayed_at IS NULL",
         DeadLetterState::Replayed => "replayed_at IS NOT NULL",
         DeadLetterState::All => "TRUE",
     });
-    conditions.extend(query.through.map(|id| format!(" AND id <= {id}")));
     let failed = Db::epoch_microseconds("last_failed_at");
     conditions.extend(
-        query
-            .failed_by
+        filter
+            .as_of
             .map(|time| format!(" AND {failed} <= {}", microseconds(time))),
     );
     let mut values = Vec::new();
     for (column, value) in [
-        ("consumer_name", query.consumer.as_deref()),
-        ("source", query.source.as_deref()),
-        ("reason", query.reason.map(DeadLetterReason::as_str)),
-        ("message_type", query.message_type.as_deref()),
-        ("message_id", query.message_id.as_deref()),
+        ("consumer_name", filter.consumer.as_deref()),
+        ("source", filter.source.as_deref()),
+        ("reason", filter.reason.map(DeadLetterReason::as_str)),
+        ("message_type", filter.message_type.as_deref()),
     ] {
         if let Some(value) = value {
-            values.push(storable(Cow::Borrowed(value)));
+            values.push(value);
             conditions += &format!(" AND {column} = ${}", values.len());
         }
     }
+    if let Some(ids) = &filter.message_ids {
+        let parameters = list(ids, |id| {
+            values.push(id);
+            format!("${}", values.len())
+        });
+        conditions += &format!(" AND message_id IN ({parameters})");
+    }
     let dead_letters = &Db::table_names(statements).dead_letters;
     let mut select = Query::new(select(&format!("{dead_letters} WHERE {conditions}")));
-    for value in &values {
-        select = select.text(&**value);
+    for value in values {
+        select = select.text(value);
     }
     select.uncached().all(conn).await
 }

@@ -42,7 +42,7 @@ impl Finding {
     /// What is wrong when a pooler hands sessions around and nobody said so.
     pub const SHARED_SESSIONS: &str = "the pool's connections share sessions of the server: a pooler in transaction \
          mode stands between. Connect directly, or in session mode; or add `.behind_transaction_pooler()`, whose \
-         documentation says what the pooler needs (dead letters: `open_behind_transaction_pooler`)";
+         documentation says what the pooler needs (for an `Admin`: `open_behind_transaction_pooler`)";
 
     /// Something that weakens the guarantee in a way that the operator may have chosen.
     pub fn warning(text: impl Into<String>) -> Self {

@@ -16,6 +16,7 @@
 //! | `steps` | the answers of calls to outside services |
 //! | `lock` | what only one transaction may do at a time |
 //! | `retention` | the purge |
+//! | `filter`, `audit` | what an operator selects; the log of their changes |
 //! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
 //! | `testing` | what the testing kit reads, and its clock |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
@@ -29,6 +30,7 @@
 
 pub(crate) mod answer;
 pub(crate) mod attempts;
+mod audit;
 mod checkout;
 pub(crate) mod claim;
 pub(crate) mod commit;
@@ -37,6 +39,7 @@ mod dead_letter;
 mod dead_letters;
 mod dialect;
 pub(crate) mod driver;
+mod filter;
 mod inspect;
 mod lock;
 mod migrate;
@@ -59,14 +62,16 @@ mod testing;
 mod time;
 mod worker_session;
 
+pub use audit::{AuditEntry, AuditRows};
 pub use checkout::ClosedUnlessDone;
 pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};
 pub use commit::{CommitOutcome, Done};
 pub use database::InboxDatabase;
 pub use dead_letter::{
-    DeadLetter, DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason,
-    DeadLetterState, ExistingEntry, FailureText, StoredDeadLetter, UnknownReason,
+    DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText, StoredDeadLetter,
+    UnknownReason,
 };
+pub use filter::{DeadLetterState, Filter};
 pub use inspect::{Finding, Inspection, Requisites, Severity};
 pub use migrate::{MigrationError, migrations};
 pub use outbox::{
@@ -77,11 +82,10 @@ pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged};
 pub use session::TransactionOptions;
 pub use steps::{StepLease, StepRows, StepState};
 pub use stored::{
-    Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received,
-    ReplayRecord, ReplayRequest, RowKey, Scan, Selection, StoppedAggregate, StoredContent,
-    StoredRows, Turn, WaitingMessage,
+    Aggregate, BlockedKey, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received,
+    ReplayRecord, ReplayRequest, RowKey, Scan, StoredContent, StoredRows, Turn, WaitingMessage,
 };
-pub use stored::{Sleepers, StoredEntry, WaitingEntry};
+pub use stored::{StoredEntry, WaitingEntry};
 pub use survey::{SurveyRows, TableSize, Unfinished};
 pub use testing::TestRows;
 pub use worker_session::{Layout, Session};

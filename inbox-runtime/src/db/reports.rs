@@ -19,8 +19,6 @@ pub trait Report: Serialize + DeserializeOwned {
 /// A document with its row.
 #[derive(Debug, Clone)]
 pub struct Filed<R> {
-    /// What it is filed under.
-    pub name: String,
     /// By the database's clock.
     pub written_at: SystemTime,
     /// The document.
@@ -72,19 +70,15 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     /// The documents of a kind, the latest first. Those that this version cannot read are left out.
     pub async fn all<R: Report>(&mut self, most: u32) -> sqlx::Result<Vec<Filed<R>>> {
         let select = Query::<Db>::new(format!(
-            "SELECT name, {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {most}",
+            "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {most}",
             Db::epoch_microseconds("written_at"),
             self.table,
         ));
         let mut all = Vec::new();
         for row in select.id(R::KIND).all(self.conn).await? {
-            if let Ok(report) = serde_json::from_slice(&row.bytes(2)?) {
-                let (name, written_at) = (row.text(0)?, moment(row.integer(1)?));
-                all.push(Filed {
-                    name,
-                    written_at,
-                    report,
-                });
+            if let Ok(report) = serde_json::from_slice(&row.bytes(1)?) {
+                let written_at = moment(row.integer(0)?);
+                all.push(Filed { written_at, report });
             }
         }
         Ok(all)

@@ -13,23 +13,24 @@ use super::retention::{Expiring, is_needed};
 use super::time::microseconds;
 
 /// Where counting stops.
-const MOST: u64 = OutboxSize::MOST;
+const MOST: u64 = OutboxSize::MAX_COUNT;
 
 /// Among how many rows the oldest is looked for.
 const SAMPLE: u64 = 10_000;
 
-/// What is not finished. Each count stops at [`OutboxSize::MOST`].
+/// The number of messages that are not finished. Each count stops at [`OutboxSize::MAX_COUNT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Unfinished {
-    /// Open ones.
+    /// Open dead letters.
     pub dead_letters: u64,
     /// Messages that wait for their attempt, their time or their turn.
     pub waiting: u64,
     /// For how long the oldest of them has been overdue or failing.
     pub oldest_waiting: Duration,
-    /// Aggregates that wait behind a dead letter.
-    pub stopped_aggregates: u64,
+    /// Ordering keys that are blocked by a dead letter.
+    pub blocked_keys: u64,
     /// What is not sent.
     pub outbox: OutboxSize,
 }
@@ -39,7 +40,7 @@ pub struct Unfinished {
 pub struct TableSize {
     /// Without its schema.
     pub name: String,
-    /// Counted up to [`OutboxSize::MOST`]; beyond that the database's estimate.
+    /// Counted up to [`OutboxSize::MAX_COUNT`]; beyond that the database's estimate.
     pub rows: u64,
     /// With its indexes.
     pub bytes: u64,
@@ -101,7 +102,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
         Ok(Unfinished {
             dead_letters: row.integer(0)?,
             waiting: MOST.min(row.integer::<u64>(1)? + row.integer::<u64>(2)?),
-            stopped_aggregates: row.integer(3)?,
+            blocked_keys: row.integer(3)?,
             oldest_waiting: Duration::from_micros(row.integer(4)?),
             outbox: OutboxRows::<Db>::new(self.conn, self.statements)
                 .size()

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
-use super::reports::{ActReport, Figures, ProcessReport, Retentions, Survey};
+use super::reports::{MessageCounts, ProcessReport, Retentions, TablesReport};
 use crate::connection::{Checkout, limited};
 use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
 use crate::model::{Context, MAX_RETENTION};
@@ -19,15 +19,15 @@ use crate::observe::{Condition, Counts, record_table_stats};
 const HISTORY: Duration = Duration::from_mins(62);
 
 /// So many reports apart the tables are measured, unless that would take more than a hundredth of the time.
-const REPORTS_PER_SURVEY: u32 = 6;
+const REPORTS_PER_MEASUREMENT: u32 = 6;
 
 const REPORT_LIMIT: Duration = Duration::from_secs(60);
 
-/// When a survey that never ended is tried again.
-const SURVEY_TURN: Duration = Duration::from_mins(5);
+/// When a measurement that never ended is tried again.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How long a shutdown waits for the last report.
-const FAREWELL: Duration = Duration::from_secs(1);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
@@ -58,8 +58,8 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let reporting = async {
             for round in 0_u64.. {
                 tokio::time::sleep(self.interval).await;
-                let surveys = round.is_multiple_of(REPORTS_PER_SURVEY.into());
-                if let Err(error) = limited(REPORT_LIMIT, "the report", self.report(surveys)).await
+                let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
+                if let Err(error) = limited(REPORT_LIMIT, "the report", self.report(measures)).await
                 {
                     log::<Db>(&error);
                 }
@@ -68,19 +68,19 @@ impl<Db: InboxDatabase> Reporter<Db> {
         handlers_ended.run_until_cancelled(reporting).await;
         // Nobody misses a process that they have never seen.
         if self.report.next_in.is_some() {
-            let _ = tokio::time::timeout(FAREWELL, self.write_figures(None)).await;
+            let _ = tokio::time::timeout(FINAL_REPORT_TIMEOUT, self.write_counts(None)).await;
         }
     }
 
-    async fn report(&mut self, surveys: bool) -> sqlx::Result<()> {
-        self.write_figures(Some(self.interval)).await?;
-        if surveys {
-            self.survey().await?;
+    async fn report(&mut self, measures: bool) -> sqlx::Result<()> {
+        self.write_counts(Some(self.interval)).await?;
+        if measures {
+            self.update_table_stats().await?;
         }
         Ok(())
     }
 
-    async fn write_figures(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
+    async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.layout.statements());
         let (_turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
@@ -121,7 +121,8 @@ impl<Db: InboxDatabase> Reporter<Db> {
             report.consumers.clear();
         }
         for (name, now) in counts {
-            let new = Figures::between(&self.counts.get(name).copied().unwrap_or_default(), now);
+            let new =
+                MessageCounts::between(&self.counts.get(name).copied().unwrap_or_default(), now);
             report.consumers.entry(name.clone()).or_default().add(new);
             let rate = new.processed as f64 / self.reported_at.elapsed().as_secs_f64().max(0.001);
             report.rates.insert(name.clone(), rate);
@@ -139,30 +140,35 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Every process shows the last survey, so that no gauge goes stale when another one takes the turn.
-    async fn survey(&self) -> sqlx::Result<()> {
+    /// Every process shows the latest statistics, so that no gauge goes stale when another one takes the turn.
+    async fn update_table_stats(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.layout.statements());
-        let time = self.interval * (REPORTS_PER_SURVEY - 1);
+        let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
         let (turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let is_ours = rows.take_turn::<Survey>("", SURVEY_TURN).await?;
-        let mut survey = rows.all::<Survey>(1).await?.pop().map(|filed| filed.report);
+        let is_ours = rows
+            .take_turn::<TablesReport>("", MEASUREMENT_TIMEOUT)
+            .await?;
+        let mut stats = rows
+            .all::<TablesReport>(1)
+            .await?
+            .pop()
+            .map(|filed| filed.report);
         drop(turn);
         if is_ours {
             let begun = Instant::now();
-            let new = survey.insert(measure::<Db>(conn.get(), statements).await?);
+            let new = stats.insert(measure::<Db>(conn.get(), statements).await?);
             let time = time.max(begun.elapsed() * 100);
             let _turn = cx.turn_to_write().await;
             let mut rows = ReportRows::<Db>::new(conn.get(), statements);
             rows.put("", &*new, time).await?;
-            rows.remove_expired(&[ProcessReport::KIND, ActReport::KIND])
-                .await?;
+            rows.remove_expired(&[ProcessReport::KIND]).await?;
         }
-        if let Some(Survey {
+        if let Some(TablesReport {
             unfinished,
             tables,
             retentions,
-        }) = &survey
+        }) = &stats
         {
             let lag = |table| retentions.purge_lag(table).unwrap_or_default();
             record_table_stats(unfinished, tables.iter().map(|table| (table, lag(table))));
@@ -174,12 +180,12 @@ impl<Db: InboxDatabase> Reporter<Db> {
 pub(crate) async fn measure<Db: InboxDatabase>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
-) -> sqlx::Result<Survey> {
+) -> sqlx::Result<TablesReport> {
     let retentions = ReportRows::<Db>::new(conn, statements)
         .all(u32::MAX)
         .await?;
     let mut rows = SurveyRows::<Db>::new(conn, statements);
-    Ok(Survey {
+    Ok(TablesReport {
         unfinished: rows.unfinished().await?,
         tables: rows.sizes().await?,
         retentions: Retentions::longest(retentions),

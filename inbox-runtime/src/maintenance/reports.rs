@@ -23,7 +23,7 @@ pub(crate) struct ProcessReport {
     pub(crate) has_relay: bool,
     pub(crate) alerts: Vec<String>,
     /// What happened in this minute. Messages that no handler takes have an empty name.
-    pub(crate) consumers: BTreeMap<String, Figures>,
+    pub(crate) consumers: BTreeMap<String, MessageCounts>,
     /// How many each consumer has processed in a second, since the report before.
     pub(crate) rates: BTreeMap<String, f64>,
 }
@@ -32,16 +32,22 @@ impl Report for ProcessReport {
     const KIND: &'static str = "process";
 }
 
+/// What happened to a consumer's messages in a period of time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Figures {
-    pub(crate) processed: u64,
-    pub(crate) duplicates: u64,
-    pub(crate) failures: u64,
-    pub(crate) dead_letters: u64,
+#[non_exhaustive]
+pub struct MessageCounts {
+    /// Messages that were processed.
+    pub processed: u64,
+    /// Deliveries that were duplicates.
+    pub duplicates: u64,
+    /// Attempts that failed.
+    pub failures: u64,
+    /// Messages that were dead-lettered.
+    pub dead_letters: u64,
 }
 
-impl Figures {
+impl MessageCounts {
     pub(super) const fn between(before: &Counts, now: &Counts) -> Self {
         Self {
             processed: now.processed - before.processed,
@@ -122,25 +128,12 @@ impl Retentions {
 
 /// The last measurement of the tables.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Survey {
+pub(crate) struct TablesReport {
     pub(crate) unfinished: Unfinished,
     pub(crate) tables: Vec<TableSize>,
     pub(crate) retentions: Retentions,
 }
 
-impl Report for Survey {
-    const KIND: &'static str = "survey";
-}
-
-/// A change that an operator has made.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct ActReport {
-    pub(crate) by: String,
-    pub(crate) what: String,
-    /// `None` while it goes on, or if it was interrupted.
-    pub(crate) result: Option<String>,
-}
-
-impl Report for ActReport {
-    const KIND: &'static str = "act";
+impl Report for TablesReport {
+    const KIND: &'static str = "tables";
 }

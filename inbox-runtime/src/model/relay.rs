@@ -36,7 +36,7 @@ impl RelayPolicy {
         self
     }
 
-    /// Whether the later messages of a key wait for one that was set aside, until an [operator](crate::outbox) retries
+    /// Whether the later messages of a key wait for one that was set aside, until an [operator](crate::admin::Outbox) retries
     /// or discards it (the default), or go on without it.
     #[must_use]
     pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {

@@ -1,69 +1,224 @@
-//! What replay and discard share: finding an entry, and claiming its message.
+//! The transactions that replay and discard one dead letter.
 
 use inbox_core::Envelope;
 
-use super::store::DeadLetters;
-use crate::admin::access::{CLAIM_TIMEOUT, limited};
-use crate::admin::error::{OperatorError, Subject};
-use crate::connection::STATEMENT_LIMIT;
+use super::{DeadLetters, ReplayOutcome};
+use crate::admin::AdminError;
+use crate::admin::handle::CLAIM_TIMEOUT;
+use crate::admin::transaction::commit;
+use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{
-    Claim, ClaimKey, Claimed, Claims, DeadLetterEntry, Existing, InboxDatabase, Session,
+    Claim, ClaimKey, Claimed, Claims, DeadLetterEntry, DeadLetterReason, Existing, InboxDatabase,
+    Session,
 };
 
+/// Whether a replay deletes an existing claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::admin) enum Force {
+    No,
+    Yes,
+}
+
 impl<Db: InboxDatabase> DeadLetters<Db> {
-    /// An entry as it is now, before a transaction is begun to change it.
-    pub(super) async fn find(
+    pub(in crate::admin) async fn replay_one(
+        &self,
+        id: i64,
+        by: &str,
+        force: Force,
+    ) -> Result<ReplayOutcome, AdminError> {
+        self.admin
+            .with_session(&subject(id), |session, _| {
+                Box::pin(self.try_replay(session, id, by, force))
+            })
+            .await
+    }
+
+    pub(super) async fn discard_one(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        self.admin
+            .with_session(&subject(id), |session, _| {
+                Box::pin(self.try_discard(session, id, by))
+            })
+            .await
+    }
+
+    /// Claims the message first and withdraws the claim at the end. No copy can be in flight meanwhile, and only the claim
+    /// decides whether the message was processed.
+    async fn try_replay(
         &self,
         session: &mut Session<Db>,
         id: i64,
-    ) -> Result<DeadLetterEntry, OperatorError> {
-        if Db::is_behind_pooler(self.access.statements()) {
-            self.access.begin(session).await?;
+        by: &str,
+        force: Force,
+    ) -> Result<ReplayOutcome, AdminError> {
+        let statements = self.admin.statements();
+        let entry = self.find(session, id).await?;
+        check_force(&entry, force)?;
+        let key = ClaimKey::of_dead_letter(&entry);
+        match key {
+            Some(key) if force == Force::No => {
+                if !self.claim(session, id, key).await? {
+                    return Ok(ReplayOutcome::Duplicate);
+                }
+            }
+            Some(key) => {
+                self.admin.begin(session).await?;
+                session.delete_claim(key).await?;
+            }
+            None => self.admin.begin(session).await?,
         }
-        let entry = Db::find_dead_letter(session.tx(), self.access.statements(), id).await?;
-        if Db::is_behind_pooler(self.access.statements()) {
-            limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+        if let Some(key) = key {
+            if let Some(other) = Db::dead_letter_beside(session.tx(), statements, key, id).await? {
+                return Err(AdminError::Conflict { id, other });
+            }
+            Db::forget_counted(session.tx(), statements, key).await?;
         }
-        entry.ok_or(OperatorError::Unknown { id })
+        let locked = Db::lock_dead_letter(session.tx(), statements, id).await?;
+        let locked = locked.ok_or(AdminError::DeadLetterNotFound { id })?;
+        check_force(&locked, force)?;
+        if !session.messages().queue_dead_letter(&locked).await? {
+            return Ok(ReplayOutcome::AlreadyQueued);
+        }
+        Db::mark_dead_letter_replayed(session.tx(), statements, id, by).await?;
+        match key {
+            Some(key) if force == Force::No => session.withdraw_claim(key).await?,
+            // A claim may have been made since the first delete.
+            Some(key) => drop(session.delete_claim(key).await?),
+            None => {}
+        }
+        commit(session, &subject(id)).await?;
+        log(&entry, by, "a dead letter was queued for replay");
+        Ok(ReplayOutcome::Queued)
     }
 
-    /// Begins a transaction with the claim of an entry's message. `false`: it was processed, and nothing is open.
-    pub(super) async fn claim(
+    async fn try_discard(
+        &self,
+        session: &mut Session<Db>,
+        id: i64,
+        by: &str,
+    ) -> Result<(), AdminError> {
+        let statements = self.admin.statements();
+        let entry = self.find(session, id).await?;
+        // After a replay, the attempt count belongs to the replayed message.
+        let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
+        // The claim keeps others from parking or dead-lettering a message with this id meanwhile.
+        let is_claimed = match key {
+            Some(key) => self.claim(session, id, key).await?,
+            None => false,
+        };
+        if !is_claimed {
+            self.admin.begin(session).await?;
+        }
+        // Another open dead letter with this id still needs the attempt count to block its message.
+        if let Some(key) = key
+            && Db::dead_letter_beside(session.tx(), statements, key, id)
+                .await?
+                .is_none()
+        {
+            Db::forget_counted(session.tx(), statements, key).await?;
+        }
+        // A failed replay may have reopened the dead letter since it was read. It is then the only copy of the message.
+        let locked = Db::lock_dead_letter(session.tx(), statements, id).await?;
+        if locked
+            .ok_or(AdminError::DeadLetterNotFound { id })?
+            .is_open()
+            != entry.is_open()
+        {
+            return Err(AdminError::Changed { id });
+        }
+        if !Db::remove_dead_letter(session.tx(), statements, id).await? {
+            return Err(AdminError::DeadLetterNotFound { id });
+        }
+        if let Some(key) = key {
+            session.messages().remove_dead(key).await?;
+        }
+        if let Some(key) = key.filter(|_| is_claimed) {
+            session.withdraw_claim(key).await?;
+        }
+        commit(session, &subject(id)).await?;
+        log(&entry, by, "a dead letter was discarded");
+        Ok(())
+    }
+
+    /// Reads a dead letter before the transaction that changes it.
+    async fn find(
+        &self,
+        session: &mut Session<Db>,
+        id: i64,
+    ) -> Result<DeadLetterEntry, AdminError> {
+        let statements = self.admin.statements();
+        if Db::is_behind_pooler(statements) {
+            self.admin.begin(session).await?;
+        }
+        let entry = Db::find_dead_letter(session.tx(), statements, id).await?;
+        if Db::is_behind_pooler(statements) {
+            limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+        }
+        entry.ok_or(AdminError::DeadLetterNotFound { id })
+    }
+
+    /// Begins a transaction with the message's claim. Returns `false`, with no transaction open, if it was processed.
+    async fn claim(
         &self,
         session: &mut Session<Db>,
         id: i64,
         key: ClaimKey<'_>,
-    ) -> Result<bool, OperatorError> {
+    ) -> Result<bool, AdminError> {
         // The claim is never committed, so its content does not matter.
-        let nothing = Envelope::default();
-        let claim = Claim::new(key, &nothing);
+        let empty = Envelope::default();
         let claims = Claims {
-            begin: &self.access.begin,
-            claims: std::slice::from_ref(&claim),
+            begin: &self.admin.begin,
+            claims: &[Claim::new(key, &empty)],
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
-        let answers = limited(limit, "the claim", session.claim(&claims)).await?;
-        if matches!(answers.as_slice(), [Claimed::Won { .. }]) {
+        let results = limited(limit, "the claim", session.claim(&claims)).await?;
+        if matches!(results.as_slice(), [Claimed::Won { .. }]) {
             return Ok(true);
         }
         let keys = [key];
-        let skipping = session.skip(&keys, None);
-        let (existing, _) = limited(STATEMENT_LIMIT, "reading the claim", skipping).await?;
+        let (existing, _) = limited(
+            STATEMENT_LIMIT,
+            "reading the claim",
+            session.skip(&keys, None),
+        )
+        .await?;
         match existing.as_slice() {
             [Existing::Claim { .. }] => Ok(false),
-            // A purge came in between, or something swallows claims.
-            _ => Err(Subject::DeadLetter(id).busy(None)),
+            // A purge removed the claim in between, or a trigger suppresses claims.
+            _ => Err(AdminError::busy(&subject(id), None)),
         }
     }
 }
 
-pub(super) fn log(entry: &DeadLetterEntry, by: &str, what: &'static str) {
+/// Rejects a normal replay of a dead letter whose message has a claim.
+fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
+    match entry.reason.parse::<DeadLetterReason>() {
+        // After a forced replay, the claim exists only if that replay was processed.
+        Ok(reason) if reason.leaves_claim() && entry.is_open() && force == Force::No => {
+            Err(AdminError::NeedsForce {
+                id: entry.id,
+                reason,
+                why: if reason == DeadLetterReason::HandlerCommitted {
+                    "its handler committed by itself, so some or all of its effect may already exist"
+                } else {
+                    "a message with the same id and a different payload was processed"
+                },
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn subject(id: i64) -> String {
+    format!("dead letter {id}")
+}
+
+fn log(entry: &DeadLetterEntry, by: &str, event: &'static str) {
     tracing::info!(
         dead_letter = entry.id,
         consumer = entry.consumer,
         message_id = entry.message_id,
         reason = entry.reason,
         by,
-        "{what}"
+        "{event}"
     );
 }

@@ -1,71 +1,273 @@
-//! What to do with a dead letter.
-//!
-//! A message that failed permanently is kept as a dead letter, with its bytes and the reason, and the broker forgets it.
-//! It waits there until a person decides. [`DeadLetters`] is how a program does what that person decided, also while
-//! the inbox runs, and from several places at once:
-//!
-//! - **Look**: [`list`](DeadLetters::list) and [`count`](DeadLetters::count) by consumer, source, reason, type and
-//!   message id; [`show`](DeadLetters::show) for the whole message.
-//! - **Replay**, when the cause is repaired: [`replay`](DeadLetters::replay) queues the message in the database, from
-//!   where a running inbox takes it through the ordinary path, with all its attempts. If it fails permanently again, its
-//!   entry is open again.
-//! - **Discard** what nobody needs: [`discard`](DeadLetters::discard).
-//!
-//! ```no_run
-//! # #[cfg(feature = "postgres")]
-//! # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::OperatorError> {
-//! use inbox_runtime::Tables;
-//! use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetterReason, DeadLetters, Replay};
-//!
-//! let dead_letters = DeadLetters::open(pool, &Tables::default()).await?;
-//! let exhausted = DeadLetterQuery::new()
-//!     .consumer("billing")
-//!     .reason(DeadLetterReason::AttemptsExhausted);
-//! for entry in dead_letters.list(&exhausted).await?.entries {
-//!     println!("{} {:?}: {}", entry.id, entry.message_id, entry.failure);
-//! }
-//!
-//! // The handler is repaired: first one of them, then the rest.
-//! match dead_letters.replay(7, "ada").await? {
-//!     Replay::Queued => println!("it will be processed"),
-//!     Replay::AlreadyQueued => println!("it waits already, or is in flight"),
-//!     Replay::Duplicate => println!("it was processed before: nothing is done"),
-//!     _ => {}
-//! }
-//! dead_letters
-//!     .replay_all(&exhausted, "ada", |page| println!("{} queued", page.totals.queued))
-//!     .await?;
-//! # Ok(()) }
-//! ```
-//!
-//! # What each reason asks for
-//!
-//! | reason | what it means | what helps |
-//! |---|---|---|
-//! | `attempts_exhausted`, `rejected`, `undecodable` | the handler could not | repair it, then replay |
-//! | `unknown_type` | no handler takes the type | register one, then replay: whoever takes the type gets it |
-//! | `blocked` | another message under its id is an open dead letter | decide which of both is right, discard the other, replay |
-//! | `invalid_id` | it cannot be told from other messages, so each delivery has an entry of its own | correct the handler's `id`, then replay; or send it again with an id, then discard |
-//! | `handler_committed` | the handler committed by itself, its effect may be half done | look at the data; replay by force, or discard |
-//! | `collision` | another message under its id was processed | repair the producer; replay by force, or discard |
+//! The public methods for dead letters. Their transactions are in `change.rs`.
 
 mod change;
-mod discard;
-mod read;
-mod replay;
-mod replay_all;
-mod store;
 
-pub use discard::Discarded;
-pub use read::DeadLetterPage;
-pub use replay::Replay;
-pub use replay_all::{ReplayTotals, ReplayedPage};
-pub use store::DeadLetters;
+use std::fmt;
 
-#[doc(no_inline)]
-pub use crate::db::{
-    DeadLetterEntry, DeadLetterOrder, DeadLetterQuery, DeadLetterReason, DeadLetterState,
-    StoredDeadLetter, UnknownReason,
-};
-#[doc(no_inline)]
-pub use inbox_core::InvalidDocument;
+use super::validate::check_filter;
+use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
+use crate::db::{ClaimKey, DeadLetterEntry, InboxDatabase, StoredDeadLetter, SurveyRows};
+pub(super) use change::Force;
+
+/// The filter conditions that select dead letters.
+const CONDITIONS: &[&str] = &[
+    "consumer",
+    "source",
+    "reason",
+    "message_type",
+    "message_ids",
+    "state",
+    "as_of",
+];
+
+/// Lists, replays and discards dead letters. Created by [`Admin::dead_letters`].
+///
+/// A message that fails permanently is stored as a dead letter, with its original bytes and the reason. It stays until
+/// an operator replays or discards it.
+///
+/// | reason | meaning | remedy |
+/// |---|---|---|
+/// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
+/// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
+/// | `blocked` | Another open dead letter has the same id. | Discard the wrong one and replay the other. |
+/// | `invalid_id` | The message has no usable id, so each delivery gets its own dead letter. | Correct the handler's `id` and replay, or resend it with an id and discard. |
+/// | `handler_committed` | The handler committed by itself, so its effect may be partial. | Check the data, then force a replay or discard. |
+/// | `collision` | A different message with the same id was processed. | Fix the producer, then force a replay or discard. |
+///
+/// Methods with a [`Filter`] support `consumer`, `source`, `reason`, `message_type`, `message_ids`, `state` and `as_of`.
+#[derive(Debug)]
+pub struct DeadLetters<Db: InboxDatabase> {
+    pub(super) admin: Admin<Db>,
+}
+
+/// The result of replaying a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ReplayOutcome {
+    /// The message is queued and due.
+    Queued,
+    /// The message is already waiting or in flight. Nothing was changed.
+    AlreadyQueued,
+    /// The message was already processed. Nothing was changed.
+    Duplicate,
+}
+
+impl<Db: InboxDatabase> DeadLetters<Db> {
+    /// Returns one page of dead letters without their payloads, newest first.
+    ///
+    /// The filter may also have `oldest_first`, `after` and `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn list(&self, filter: &Filter) -> Result<Page<DeadLetterEntry>, AdminError> {
+        check_filter(
+            filter,
+            "listing dead letters",
+            &[CONDITIONS, &["oldest_first", "after", "limit"]],
+        )?;
+        let reading = self
+            .admin
+            .read(|conn, statements| Box::pin(Db::list_dead_letters(conn, statements, filter)));
+        Ok(Page::new(reading.await?, filter.page_size(), |entry| {
+            entry.id
+        }))
+    }
+
+    /// Counts dead letters. If the filter has a `limit`, counting stops there, which keeps it fast on a large table.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn count(&self, filter: &Filter) -> Result<u64, AdminError> {
+        check_filter(filter, "counting dead letters", &[CONDITIONS, &["limit"]])?;
+        self.admin
+            .read(|conn, statements| Box::pin(Db::count_dead_letters(conn, statements, filter)))
+            .await
+    }
+
+    /// Returns a dead letter with its payload, headers and properties, byte for byte.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::DeadLetterNotFound`], or an error if the query fails.
+    pub async fn get(&self, id: i64) -> Result<StoredDeadLetter, AdminError> {
+        let reading = self
+            .admin
+            .read(|conn, statements| Box::pin(Db::read_dead_letter(conn, statements, id)));
+        reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
+    }
+
+    /// Returns whether a dead letter's message id has been processed, or `None` if it has no consumer or no valid id.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn is_processed(&self, entry: &DeadLetterEntry) -> Result<Option<bool>, AdminError> {
+        let Some(key) = ClaimKey::of_dead_letter(entry) else {
+            return Ok(None);
+        };
+        let reading = self.admin.read(|conn, statements| {
+            Box::pin(async move {
+                SurveyRows::<Db>::new(conn, *statements)
+                    .is_processed(key)
+                    .await
+            })
+        });
+        reading.await.map(Some)
+    }
+
+    /// Queues a dead letter's message in the database, where a running inbox picks it up with a fresh set of attempts.
+    ///
+    /// The dead letter is closed, and reopens if the message fails permanently again. Replaying twice is safe.
+    ///
+    /// A dead letter without a consumer is routed again, and one without a usable id is identified again. A stored
+    /// message runs before those messages of its ordering key that have not started.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NeedsForce`] if the message has a claim, and [`AdminError::Conflict`] if another open dead
+    /// letter has the same message id. Also fails if the dead letter does not exist or a statement fails.
+    pub async fn replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+        let (action, work) = (
+            format!("replay dead letter {id}"),
+            self.replay_one(id, by, Force::No),
+        );
+        self.admin
+            .audited(by, action, work, ToString::to_string)
+            .await
+    }
+
+    /// Deletes the message's claim and [replays](Self::replay) it, so the handler runs even if the id was processed.
+    ///
+    /// **This gives up the exactly-once guarantee for this message**, so check your data first:
+    ///
+    /// - After `handler_committed`, the writes that the handler committed are applied again.
+    /// - After `collision`, both messages are processed. Later copies of either one are duplicates.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`replay`](Self::replay), but never with [`AdminError::NeedsForce`].
+    pub async fn force_replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+        let (action, work) = (
+            format!("replay dead letter {id} by force"),
+            self.replay_one(id, by, Force::Yes),
+        );
+        self.admin
+            .audited(by, action, work, ToString::to_string)
+            .await
+    }
+
+    /// Deletes a dead letter, its message and the message's attempt count.
+    ///
+    /// If the message is delivered again it counts as new, unless it has a claim (`handler_committed`, `collision`). A
+    /// replay that is already queued still runs. An ordering key that the message blocked continues.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::DeadLetterNotFound`], [`AdminError::Changed`], or an error if a statement fails.
+    pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        let (action, work) = (
+            format!("discard dead letter {id}"),
+            self.discard_one(id, by),
+        );
+        self.admin
+            .audited(by, action, work, |()| "deleted".to_owned())
+            .await
+    }
+
+    /// [Replays](Self::replay) every matching dead letter that exists at the start, oldest first, one transaction each.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the database fails. Errors that concern a single dead letter do
+    /// not stop the action, and are listed in the report.
+    pub async fn replay_all(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<BulkReport, AdminError> {
+        check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
+        let replay = |id| async move {
+            Ok(self.replay_one(id, by, Force::No).await? == ReplayOutcome::Queued)
+        };
+        let (action, work) = (
+            format!("replay dead letters ({filter})"),
+            self.for_each(filter, progress, replay),
+        );
+        self.admin
+            .audited(by, action, work, ToString::to_string)
+            .await
+    }
+
+    /// [Discards](Self::discard) every matching dead letter that exists at the start, one transaction each.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`replay_all`](Self::replay_all).
+    pub async fn discard_all(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<BulkReport, AdminError> {
+        check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
+        let discard = |id| async move { self.discard_one(id, by).await.map(|()| true) };
+        let (action, work) = (
+            format!("discard dead letters ({filter})"),
+            self.for_each(filter, progress, discard),
+        );
+        self.admin
+            .audited(by, action, work, ToString::to_string)
+            .await
+    }
+
+    /// Calls `change` with the id of each matching dead letter. It returns whether it changed anything.
+    async fn for_each<F: Future<Output = Result<bool, AdminError>>>(
+        &self,
+        filter: &Filter,
+        mut progress: impl FnMut(Progress),
+        change: impl Fn(i64) -> F,
+    ) -> Result<BulkReport, AdminError> {
+        let (mut report, mut done) = (BulkReport::default(), 0);
+        let Some(newest) = self.list(&filter.clone().limit(1)).await?.entries.pop() else {
+            return Ok(report);
+        };
+        let total = self.count(filter).await?;
+        let mut next = Some(filter.clone().oldest_first());
+        while let Some(filter) = next {
+            let page = self.list(&filter).await?;
+            next = page
+                .next
+                .filter(|id| *id < newest.id)
+                .map(|id| filter.after(id));
+            for entry in page.entries {
+                if entry.id > newest.id {
+                    break;
+                }
+                match change(entry.id).await {
+                    Ok(true) => report.changed += 1,
+                    Ok(false) => report.skipped += 1,
+                    Err(error) if error.concerns_one_entry() => {
+                        report.errors.push((entry.id, error))
+                    }
+                    Err(error) => return Err(error),
+                }
+                done += 1;
+                progress(Progress { done, total });
+            }
+        }
+        Ok(report)
+    }
+}
+
+impl fmt::Display for ReplayOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Queued => "queued for a running inbox",
+            Self::AlreadyQueued => "already queued, nothing changed",
+            Self::Duplicate => "already processed, nothing changed",
+        })
+    }
+}

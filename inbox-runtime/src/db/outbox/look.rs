@@ -18,7 +18,7 @@ pub struct Look {
     pub has_due: bool,
 }
 
-/// How many messages the outbox has not sent. Each count stops at [`OutboxSize::MOST`].
+/// How many messages the outbox has not sent. Each count stops at [`OutboxSize::MAX_COUNT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct OutboxSize {
@@ -36,7 +36,7 @@ pub struct OutboxSize {
 
 impl OutboxSize {
     /// Where counting stops, so that it stays cheap.
-    pub const MOST: u64 = 100_000;
+    pub const MAX_COUNT: u64 = 100_000;
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
@@ -63,7 +63,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         use OutboxState::{Dead, Delayed, Pending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
         let counts = list([Pending, Delayed, Waiting, Dead], |state| {
-            count_up_to(OutboxSize::MOST, &rows(state))
+            count_up_to(OutboxSize::MAX_COUNT, &rows(state))
         });
         let ages = list([Pending, Waiting], |state| {
             format!(

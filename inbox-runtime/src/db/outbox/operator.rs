@@ -8,6 +8,7 @@ use super::record::unsent;
 use super::rows::{OutboxRows, OutboxState};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
+use crate::db::filter::Filter;
 use crate::db::time::moment;
 
 /// A message of the outbox that is not sent, without its payload.
@@ -45,20 +46,20 @@ impl OutboxEntry {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// The oldest messages in a state whose numbers are above `after`.
+    /// Returns one page of the messages in a state, and the first of the next page if there is one.
     pub async fn list(
         &mut self,
         state: OutboxState,
-        after: i64,
-        most: u32,
+        filter: &Filter,
     ) -> sqlx::Result<Vec<OutboxEntry>> {
+        let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let select = Query::<Db>::new(format!(
             "SELECT id, message_id, destination, held_key, {}, attempts, failure FROM {} WHERE {} LIMIT $2",
             Db::epoch_microseconds("created_at"),
             self.table,
             state.oldest_first("AND id > $1"),
         ));
-        let rows = select.integer(after).integer(most).uncached();
+        let rows = select.integer(after).integer(limit).uncached();
         rows.all(self.conn)
             .await?
             .iter()

@@ -9,12 +9,13 @@ use crate::db::claim::{BY_KEY, ClaimKey};
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::dead_letters::DeadLetterStore as _;
 use crate::db::driver::Query;
+use crate::db::filter::Filter;
 
-/// An aggregate whose messages wait behind a dead letter.
+/// An ordering key whose messages wait behind a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct StoppedAggregate {
-    /// The number of the stored message that holds it up.
+pub struct BlockedKey {
+    /// The row id of the stored message that blocks the key.
     pub head: i64,
     /// The consumer.
     pub consumer: String,
@@ -28,7 +29,7 @@ pub struct StoppedAggregate {
     pub waiting: u64,
 }
 
-impl StoppedAggregate {
+impl BlockedKey {
     /// Where the count of waiting messages ends: it stands for "so many or more".
     pub const MAX_WAITING: u64 = 10_000;
 }
@@ -41,26 +42,23 @@ struct Locked {
 }
 
 impl<Db: Advancing> StoredRows<'_, Db> {
-    /// The stopped aggregates of one consumer or of all, whose heads come after the row `after`.
-    pub async fn stopped(
-        &mut self,
-        consumer: Option<&str>,
-        after: i64,
-        most: usize,
-    ) -> sqlx::Result<Vec<StoppedAggregate>> {
+    /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
+    pub async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
+        let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
+        let consumer = filter.consumer.as_deref();
         let select = Query::<Db>::new(format!(
             "SELECT id, consumer_name, message_id, ordering_key FROM {} WHERE status = 'stopped' \
-             AND ($1 IS NULL OR consumer_name = $1) AND id > {after} ORDER BY id LIMIT {most}",
+             AND ($1 IS NULL OR consumer_name = $1) AND id > {after} ORDER BY id LIMIT {limit}",
             self.table
         ));
-        let mut aggregates = Vec::new();
+        let mut keys = Vec::new();
         for row in select.id(consumer).uncached().all(self.conn).await? {
             let (consumer, message_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
             let key = ClaimKey {
                 consumer: &consumer,
                 message_id: &message_id,
             };
-            aggregates.push(StoppedAggregate {
+            keys.push(BlockedKey {
                 head: row.integer(0)?,
                 dead_letter: self.open_letter(key).await?,
                 waiting: self.count_waiting(&consumer, &ordering_key).await?,
@@ -69,15 +67,15 @@ impl<Db: Advancing> StoredRows<'_, Db> {
                 message_id,
             });
         }
-        Ok(aggregates)
+        Ok(keys)
     }
 
     /// Lets an aggregate go on without its head. Returns `false` if that no longer stops it.
-    pub async fn skip(&mut self, aggregate: &StoppedAggregate) -> sqlx::Result<bool> {
-        self.lock_order(&aggregate.consumer).await?;
-        let head = format!("id = {} AND status = 'stopped'", aggregate.head);
+    pub async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
+        self.lock_order(&blocked.consumer).await?;
+        let head = format!("id = {} AND status = 'stopped'", blocked.head);
         let is_skipped = self.update("status = 'dead'", &head).await? > 0;
-        self.line_up(&aggregate.consumer, &[&aggregate.ordering_key])
+        self.line_up(&blocked.consumer, &[&blocked.ordering_key])
             .await?;
         Ok(is_skipped)
     }
@@ -164,7 +162,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
              AND status >= 'pending' AND status = 'waiting' LIMIT {}) AS behind",
             self.table,
-            StoppedAggregate::MAX_WAITING
+            BlockedKey::MAX_WAITING
         ));
         select
             .id(consumer)

@@ -5,15 +5,15 @@ use std::time::SystemTime;
 
 use super::order::Advancing;
 use super::rows::StoredRows;
-use super::selection::{RowKey, Scan, Selection};
+use super::scan::{RowKey, Scan};
+use crate::db::audit::{BY_ID, by_id};
+use crate::db::dead_letter::FailureText;
 use crate::db::dialect::has_id;
 use crate::db::driver::Query;
+use crate::db::filter::Filter;
 use crate::db::time::moment;
 
-/// The condition for what [`StoredRows::of_replay`] binds.
-const BY_ID: &str = "replay_id = $1 AND messages_table = $2";
-
-/// Under which id, by whom and why messages are replayed. None of them may be blank.
+/// The id, the operator and the reason of a replay of stored messages. None of them may be blank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayRequest<'a> {
     /// A name of your choice, such as a ticket's, of at most 255 bytes. Under one id nothing is replayed twice.
@@ -24,7 +24,7 @@ pub struct ReplayRequest<'a> {
     pub why: &'a str,
 }
 
-/// A row of `inbox_replays`.
+/// The progress of a replay of stored messages, from its row in `inbox_audit`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayRecord {
@@ -34,8 +34,8 @@ pub struct ReplayRecord {
     pub by: String,
     /// Why.
     pub why: String,
-    /// What was selected, as [`Selection::to_json`] writes it.
-    pub selection: String,
+    /// The conditions of its filter as JSON. Times are microseconds since 1970.
+    pub filter: String,
     /// How many messages it has queued.
     pub messages: u64,
     /// When it began.
@@ -60,10 +60,10 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     /// The record of a replay.
     pub async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
-            "SELECT replayed_by, reason, selection, messages, last_row, {}, {} FROM {} WHERE {BY_ID}",
+            "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE {BY_ID}",
             Db::epoch_microseconds("started_at"),
             Db::epoch_microseconds("finished_at"),
-            Db::table_names(self.statements).replays,
+            Db::table_names(self.statements).audit,
         );
         let Some(row) = self.of_replay(id, select).optional(self.conn).await? else {
             return Ok(None);
@@ -72,7 +72,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
             id: id.to_owned(),
             by: row.text(0)?,
             why: row.text(1)?,
-            selection: row.text(2)?,
+            filter: row.text(2)?,
             messages: row.integer(3)?,
             last_row: row.integer(4)?,
             started_at: moment(row.integer(5)?),
@@ -84,19 +84,29 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     pub async fn lock_replay(
         &mut self,
         request: ReplayRequest<'_>,
-        selection: &Selection,
+        filter: &Filter,
     ) -> sqlx::Result<ReplayRecord> {
-        let (replays, now) = (&Db::table_names(self.statements).replays, Db::CURRENT_TIME);
-        let key = "replay_id, messages_table";
-        let or_lock = Db::on_conflict(replays, key, &[("messages", "excluded.messages")], "FALSE");
-        let upsert = format!(
-            "INSERT INTO {replays} ({key}, replayed_by, reason, selection, messages, last_row, started_at) \
-             VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
+        let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
+        let key = "audit_id, messages_table";
+        let or_lock = Db::on_conflict(
+            audit,
+            key,
+            &[("replay_messages", "excluded.replay_messages")],
+            "FALSE",
         );
-        self.of_replay(request.id, upsert)
-            .text(request.by)
-            .text(request.why)
-            .text(selection.to_json().as_str())
+        let upsert = format!(
+            "INSERT INTO {audit} ({key}, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
+             VALUES ($1, $2, $3, $4, $5, $6, 0, 0, {now}) {or_lock}"
+        );
+        let ReplayRequest { id, by, why } = request;
+        let action = FailureText::new(format!(
+            "replay {id:?} of processed messages, because {why} ({filter})"
+        ));
+        self.of_replay(id, upsert)
+            .text(by)
+            .text(action.as_str())
+            .text(why)
+            .text(filter.replay_key().as_str())
             .execute(self.conn)
             .await?;
         self.replay_record(request.id)
@@ -105,21 +115,24 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     }
 
     /// Adds a batch to a record that is locked; an empty batch finishes it.
-    pub async fn note_replayed(
+    pub async fn advance_replay(
         &mut self,
-        id: &str,
+        record: &ReplayRecord,
         batch: &[RowKey],
     ) -> sqlx::Result<ReplayRecord> {
+        let (id, messages) = (&*record.id, record.messages + batch.len() as u64);
         let changes = match batch.last() {
             Some(last) => format!(
-                "messages = messages + {}, last_row = {}",
-                batch.len(),
+                "replay_messages = {messages}, replay_position = {}",
                 last.id
             ),
-            None => format!("finished_at = {}", Db::CURRENT_TIME),
+            None => format!(
+                "result = '{messages} queued', finished_at = {}",
+                Db::CURRENT_TIME
+            ),
         };
-        let replays = &Db::table_names(self.statements).replays;
-        let update = self.of_replay(id, format!("UPDATE {replays} SET {changes} WHERE {BY_ID}"));
+        let audit = &Db::table_names(self.statements).audit;
+        let update = self.of_replay(id, format!("UPDATE {audit} SET {changes} WHERE {BY_ID}"));
         // If a trigger swallowed it, the batch would be queued again and again.
         let is_written = update.uncached().execute(self.conn).await? > 0;
         self.replay_record(id)
@@ -160,12 +173,10 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
         Ok(true)
     }
 
-    /// Inboxes with tables of their own may share the table of replays, and use the same ids.
     fn of_replay<'a>(&self, id: &'a str, text: String) -> Query<'a, Db>
     where
         'c: 'a,
     {
-        let messages = Db::table_names(self.statements).plain.messages_name();
-        Query::new(text).id(id).id(messages)
+        by_id(Db::table_names(self.statements), id, text)
     }
 }

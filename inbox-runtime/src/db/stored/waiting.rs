@@ -6,18 +6,20 @@ use super::rows::{AT_ONCE, StoredRows};
 use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::{Dialect, count_up_to, has_id};
 use crate::db::driver::Query;
+use crate::db::filter::Filter;
 use crate::db::time::moment;
 
 /// A message that waits for its next attempt or its time, or is due.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WaitingEntry {
-    /// The number by which an operator names it.
+    /// The row id, for `Filter::id`.
     pub id: i64,
-    /// Whom it waits for; empty if that is whoever takes its type.
+    /// The consumer. Empty if the message will be routed again.
     pub consumer: String,
-    /// The id under which that consumer claims it.
+    /// The message id.
     pub message_id: String,
-    /// The aggregate that waits behind it.
+    /// The ordering key, whose later messages wait for this one.
     pub ordering_key: Option<String>,
     /// How often it has failed.
     pub attempts: u32,
@@ -27,28 +29,17 @@ pub struct WaitingEntry {
     pub failure: Option<String>,
 }
 
-/// Which of them are meant: all conditions hold together.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Sleepers {
-    /// Those of one consumer.
-    pub consumer: Option<String>,
-    /// The one with this number.
-    pub id: Option<i64>,
+/// Returns the SQL condition for a filter, with the consumer as `$1`.
+fn condition(filter: &Filter) -> String {
+    let id = filter
+        .id
+        .map(|id| format!(" AND id = {id}"))
+        .unwrap_or_default();
+    format!("status = 'pending' AND ($1 IS NULL OR consumer_name = $1){id}")
 }
 
-impl Sleepers {
-    /// The condition, with the consumer as `$1`.
-    fn condition(&self) -> String {
-        let id = self
-            .id
-            .map(|id| format!(" AND id = {id}"))
-            .unwrap_or_default();
-        format!("status = 'pending' AND ($1 IS NULL OR consumer_name = $1){id}")
-    }
-
-    fn query<Db: Dialect>(&self, text: String) -> Query<'_, Db> {
-        Query::new(text).id(self.consumer.as_deref()).uncached()
-    }
+fn query<Db: Dialect>(filter: &Filter, text: String) -> Query<'_, Db> {
+    Query::new(text).id(filter.consumer.as_deref()).uncached()
 }
 
 /// The condition for a row whose delay may be ended. A time that its message names itself stays.
@@ -61,20 +52,20 @@ fn is_delayed<Db: Dialect>() -> String {
 
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists them by consumer, the next first.
-    pub async fn waiting(
-        &mut self,
-        which: &Sleepers,
-        most: u32,
-    ) -> sqlx::Result<Vec<WaitingEntry>> {
-        let select = which.query::<Db>(format!(
-            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure \
+    pub async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
+        let select = query::<Db>(
+            filter,
+            format!(
+                "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS}) \
-             WHERE {condition} ORDER BY consumer_name, next_attempt_at, id LIMIT {most}",
-            due = Db::epoch_microseconds("next_attempt_at"),
-            messages = self.table,
-            attempts = Db::table_names(self.statements).attempts,
-            condition = which.condition(),
-        ));
+             WHERE {condition} ORDER BY consumer_name, next_attempt_at, id LIMIT {limit}",
+                due = Db::epoch_microseconds("next_attempt_at"),
+                messages = self.table,
+                attempts = Db::table_names(self.statements).attempts,
+                condition = condition(filter),
+                limit = filter.page_size(),
+            ),
+        );
         let mut entries = Vec::new();
         for row in select.all(self.conn).await? {
             entries.push(WaitingEntry {
@@ -91,29 +82,35 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Counts those that [`end_delays`](Self::end_delays) would take.
-    pub async fn count_delayed(&mut self, which: &Sleepers) -> sqlx::Result<u64> {
+    pub async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
         let rows = format!(
             "{} WHERE {} AND {}",
             self.table,
-            which.condition(),
+            condition(filter),
             is_delayed::<Db>()
         );
-        let select = which.query::<Db>(format!("SELECT {}", count_up_to(u32::MAX.into(), &rows)));
+        let select = query::<Db>(
+            filter,
+            format!("SELECT {}", count_up_to(u32::MAX.into(), &rows)),
+        );
         select.one(self.conn).await?.integer(0)
     }
 
     /// Makes a thousand of them due now, of those behind the row `after`. Returns how many, and the last.
     pub async fn end_delays(
         &mut self,
-        which: &Sleepers,
+        filter: &Filter,
         after: i64,
     ) -> sqlx::Result<(usize, Option<i64>)> {
-        let select = which.query::<Db>(format!(
-            "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {AT_ONCE}",
-            self.table,
-            which.condition(),
-            is_delayed::<Db>(),
-        ));
+        let select = query::<Db>(
+            filter,
+            format!(
+                "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {AT_ONCE}",
+                self.table,
+                condition(filter),
+                is_delayed::<Db>(),
+            ),
+        );
         let rows = select.all(self.conn).await?;
         let ids: Vec<i64> = rows
             .iter()

@@ -47,7 +47,7 @@ catalog! {
     DEAD_LETTERS "inbox.dead_letters" "Open dead letters.";
     WAITING "inbox.waiting.messages" "Messages that wait in the database.";
     OLDEST "inbox.waiting.oldest" in Seconds "For how long the oldest of them has waited.";
-    AGGREGATES "inbox.stopped_aggregates" "Aggregates that wait behind a dead letter.";
+    BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys that are blocked by a dead letter.";
     OUTBOX "inbox.outbox.messages" "Messages that are not sent.";
     OUTBOX_LAG "inbox.outbox.lag" in Seconds "The age of the oldest one that is pending or waiting.";
     ROWS "inbox.table.rows" "Rows; beyond 100,000 an estimate.";

@@ -135,7 +135,7 @@ pub(crate) fn record_table_stats<'a>(
     gauge(m::DEAD_LETTERS, &[]).set(unfinished.dead_letters as f64);
     gauge(m::WAITING, &[]).set(unfinished.waiting as f64);
     gauge(m::OLDEST, &[]).set(unfinished.oldest_waiting.as_secs_f64());
-    gauge(m::AGGREGATES, &[]).set(unfinished.stopped_aggregates as f64);
+    gauge(m::BLOCKED_KEYS, &[]).set(unfinished.blocked_keys as f64);
     gauge(m::OUTBOX_LAG, &[]).set(outbox.lag.as_secs_f64());
     for (state, messages) in [
         ("pending", outbox.pending),

@@ -137,7 +137,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         self.process.cx.monitor.clone()
     }
 
-    /// Its tables, to open [`DeadLetters`](crate::dead_letters::DeadLetters) on. What is replayed runs with the next
+    /// Its tables, to open an [`Admin`](crate::Admin) on. What is replayed runs with the next
     /// [`advance`](Self::advance).
     #[must_use]
     pub fn tables(&self) -> Tables {

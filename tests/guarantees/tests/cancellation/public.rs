@@ -1,8 +1,8 @@
 //! The futures that an application awaits, dropped half-way as a time-out or a closed HTTP request drops them.
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database};
+use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{HandlerError, Inbox, Tables, Tx, inbox_handler};
 use sqlx::Pool;
 
@@ -48,11 +48,11 @@ on_each_database! {
         async fn a_dropped_look_at_dead_letters_leaves_the_pool_clean() {
             let sandbox = Db::fresh(3).await;
             let (pool, _tap) = Db::unhurried(&sandbox).await;
-            let letters = DeadLetters::open(pool.clone(), &Tables::default()).await.unwrap();
-            let all = DeadLetterQuery::new();
+            let letters = Admin::open(pool.clone(), &Tables::default()).await.unwrap().dead_letters();
+            let all = Filter::new();
             drop_at_each_poll(&pool, async || letters.list(&all).await.unwrap()).await;
             drop_at_each_poll(&pool, async || letters.count(&all).await.unwrap()).await;
-            drop_at_each_poll(&pool, async || letters.show(1).await.unwrap_err()).await;
+            drop_at_each_poll(&pool, async || letters.get(1).await.unwrap_err()).await;
         }
 
         #[tokio::test(flavor = "multi_thread")]

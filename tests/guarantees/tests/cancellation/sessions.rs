@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use inbox_guarantees::tap::{From, Listener, Tap};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order};
-use inbox_runtime::dead_letters::DeadLetterReason;
+use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry, FailureText,

@@ -10,8 +10,8 @@ use inbox_guarantees::{
     order,
 };
 use inbox_runtime::adapter::Disposition;
+use inbox_runtime::admin::{Admin, Filter, ReplayOutcome};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters, Replay};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, State, Tables, Tx,
@@ -101,12 +101,12 @@ on_each_database! {
 
     /// `id:amount` of what is kept as a collision.
     async fn kept(sandbox: &Sandbox<Db>) -> Vec<String> {
-        let letters = DeadLetters::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let letters = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap().dead_letters();
         let mut kept = Vec::new();
-        for entry in letters.list(&DeadLetterQuery::new()).await.unwrap().entries {
+        for entry in letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!((entry.reason.as_str(), entry.consumer.as_deref()), ("collision", Some("billing")));
             assert!(entry.failure.contains("another payload"), "{}", entry.failure);
-            let shown = letters.show(entry.id).await.unwrap();
+            let shown = letters.get(entry.id).await.unwrap();
             let order: OrderPlaced = serde_json::from_slice(&shown.payload).unwrap();
             kept.push(format!("{}:{}", entry.message_id.unwrap(), order.amount));
         }
@@ -179,9 +179,9 @@ on_each_database! {
         let register = || (Dispatch::Alone, charge::handler());
         deliver(&sandbox, register(), true, [order("m-1")]).await;
         deliver(&sandbox, register(), true, [other("m-1", 7), other("m-1", 8)]).await;
-        let letters = DeadLetters::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let entry = letters.list(&DeadLetterQuery::new()).await.unwrap().entries.remove(1);
-        assert_eq!(letters.replay_anyway(entry.id, "ada").await.unwrap(), Replay::Queued);
+        let letters = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap().dead_letters();
+        let entry = letters.list(&Filter::new()).await.unwrap().entries.remove(1);
+        assert_eq!(letters.force_replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
         deliver(&sandbox, register(), true, [other("m-1", 7)]).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 2, "the other collision does not hold it back");

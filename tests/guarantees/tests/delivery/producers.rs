@@ -7,8 +7,8 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, MessageId, RetryPolicy, Tables, Tx, inbox_handler,
@@ -165,11 +165,12 @@ async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
 
-    let letters = DeadLetters::open(sandbox.pool.clone(), &Tables::default())
+    let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
         .await
-        .unwrap();
-    let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
-    assert_eq!(letters.show(id).await.unwrap().envelope().unwrap(), message);
+        .unwrap()
+        .dead_letters();
+    let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
+    assert_eq!(letters.get(id).await.unwrap().envelope().unwrap(), message);
     letters.replay(id, "ada").await.unwrap();
     let running = start(&sandbox, &broker, charge::handler()).await;
     eventually("it is processed", || async {
@@ -187,11 +188,12 @@ async fn neither_the_log_nor_a_failure_nor_debug_shows_what_a_message_holds() {
         .key("hush@example.com")
         .header("authorization", "hush");
     let sandbox = charged([message.clone()]).await;
-    let letters = DeadLetters::open(sandbox.pool.clone(), &Tables::default())
+    let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
         .await
-        .unwrap();
-    let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
-    let letter = letters.show(id).await.unwrap();
+        .unwrap()
+        .dead_letters();
+    let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
+    let letter = letters.get(id).await.unwrap();
     for shown in [log.text(), format!("{letter:?}"), format!("{message:?}")] {
         assert!(shown.contains("m-1") && !shown.contains("hush"), "{shown}");
     }

@@ -14,8 +14,8 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::{Admin, DeadLetters, Filter};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
-use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::{Patience, Step as PathStep};
@@ -73,9 +73,10 @@ struct Copies<Db: TestDatabase> {
 const COUNTED: &str = "SELECT concat(message_id, ' ', attempts, '+', starts) FROM inbox_attempts";
 
 async fn letters<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
-    DeadLetters::open(sandbox.pool.clone(), &Tables::default())
+    Admin::open(sandbox.pool.clone(), &Tables::default())
         .await
         .unwrap()
+        .dead_letters()
 }
 
 async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
@@ -145,7 +146,7 @@ on_each_database! {
         stage.deliver("m-1").await;
         stage.stop().await;
         let letters = letters(&sandbox).await;
-        let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
+        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
         letters.replay(id, "ada").await.unwrap();
         let stage = Stage::start(&sandbox.pool, Script::default(), refund_only::handler(), |builder| {
             builder.poll_interval(Duration::from_millis(20))
@@ -153,7 +154,7 @@ on_each_database! {
         .await;
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
         stage.stop().await;
-        let open = letters.list(&DeadLetterQuery::new()).await.unwrap().entries;
+        let open = letters.list(&Filter::new()).await.unwrap().entries;
         assert_eq!(open.len(), 1);
         assert_eq!((open[0].reason.as_str(), open[0].attempts), ("unknown_type", 1));
         let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
@@ -259,11 +260,11 @@ on_each_database! {
                     return;
                 }
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(async {
-                    let page = letters.list(&DeadLetterQuery::new()).await.unwrap();
+                    let page = letters.list(&Filter::new()).await.unwrap();
                     if let Some(entry) = page.entries.first() {
                         let before = Db::texts(&pool, COUNTED).await;
-                        let discarded = letters.discard(entry.id, "ada").await.unwrap();
-                        eprintln!("{before:?} {} {:?}", discarded.forgot_failures, Db::texts(&pool, COUNTED).await);
+                        letters.discard(entry.id, "ada").await.unwrap();
+                        eprintln!("{before:?} {:?}", Db::texts(&pool, COUNTED).await);
                         done.store(true, Ordering::SeqCst);
                     }
                 }));
@@ -426,10 +427,10 @@ on_each_database! {
             .ignore(["OrderPlaced"]).build().await.unwrap();
         let running = Running::start(inbox);
         let letters = letters(&sandbox).await;
-        let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
+        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
         letters.replay(id, "ada").await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let open = letters.count(&DeadLetterQuery::new()).await.unwrap();
+        let open = letters.count(&Filter::new()).await.unwrap();
         let waits = parked(&sandbox).await;
         running.stop().await;
         assert!(open == 1 || waits == 1, "the replayed message is gone: neither waiting nor an open dead letter");
@@ -551,7 +552,7 @@ on_each_database! {
         let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
         stage.deliver("m-1").await;
         let letters = letters(&sandbox).await;
-        let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
+        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
         stage.stop().await;
         letters.replay(id, "ada").await.unwrap();
         let due_in = async |seconds: i64| {
@@ -576,7 +577,7 @@ on_each_database! {
         let running = Running::start(inbox);
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
         running.stop().await;
-        let open = letters.list(&DeadLetterQuery::new()).await.unwrap().entries;
+        let open = letters.list(&Filter::new()).await.unwrap().entries;
         let reasons: Vec<_> = open.iter().map(|entry| entry.reason.clone()).collect();
         assert_eq!(
             reasons.len() as i64 + processed,
@@ -616,9 +617,9 @@ on_each_database! {
             let operators: Vec<_> = (0..2).map(|number| {
                 let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
                 tokio::spawn(async move {
-                    let letters = DeadLetters::open(pool, &Tables::default()).await.unwrap();
+                    let letters = Admin::open(pool, &Tables::default()).await.unwrap().dead_letters();
                     while !calm.load(Ordering::SeqCst) {
-                        let _ = letters.replay_all(&DeadLetterQuery::new(), &format!("ada-{number}"), |_| {}).await;
+                        let _ = letters.replay_all(&Filter::new(), &format!("ada-{number}"), |_| {}).await;
                         tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
                     }
                 })
@@ -651,8 +652,8 @@ on_each_database! {
             all_acked(&broker).await;
             let letters = letters(&sandbox).await;
             eventually("nothing waits or is dead", || async {
-                let _ = letters.replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await;
-                parked(&sandbox).await == 0 && letters.count(&DeadLetterQuery::new()).await.unwrap() == 0
+                let _ = letters.replay_all(&Filter::new(), "ada", |_| {}).await;
+                parked(&sandbox).await == 0 && letters.count(&Filter::new()).await.unwrap() == 0
             }).await;
             for running in inboxes { running.stop().await; }
             for number in 0..MANY {
@@ -865,7 +866,7 @@ where
     stage.deliver("m-1").await;
     stage.stop().await;
     let letters = letters(&sandbox).await;
-    let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
+    let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     // As after its replay was queued and leased.
     H::Db::run(
         &sandbox.pool,
@@ -877,19 +878,14 @@ where
     .await;
     // What keeps the message after it failed again.
     let failing = H::Db::reopen(&sandbox.pool).await;
-    let discarding = tokio::spawn(async move {
-        letters
-            .discard(id, "ada")
-            .await
-            .map(|done| done.entry.is_open())
-    });
+    let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
     tokio::time::sleep(Duration::from_millis(500)).await;
     H::Db::commit(failing).await;
     let discarded = discarding.await.unwrap();
     assert_eq!(
         sandbox.dead_letters().await.len(),
         1,
-        "the message is gone; the discard answered (was open) {discarded:?}"
+        "the message is gone; the discard returned {discarded:?}"
     );
 }
 
@@ -1151,7 +1147,7 @@ where
     stage.deliver("m-1").await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
     let letters = letters(&sandbox).await;
-    let id = letters.list(&DeadLetterQuery::new()).await.unwrap().entries[0].id;
+    let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     let keeping = H::Db::keep_beside(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
     tokio::time::sleep(Duration::from_millis(700)).await;

@@ -11,15 +11,15 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{
-    DeadLetterOrder, DeadLetterPage, DeadLetterQuery, DeadLetterReason, DeadLetterState,
-    DeadLetters, Replay,
+use inbox_runtime::admin::{
+    Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, DeadLetters, Filter, Page,
+    ReplayOutcome,
 };
+use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::storage::{DeadLetter, ExistingEntry, FailureText, Requisites};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, RetryPolicy, State,
-    Tables, Tx, inbox_handler,
+    AdminError, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables,
+    Tx, inbox_handler,
 };
 use sqlx::Database as _;
 
@@ -92,9 +92,10 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
 }
 
 async fn opened<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
-    DeadLetters::open(sandbox.pool.clone(), &Tables::default())
+    Admin::open(sandbox.pool.clone(), &Tables::default())
         .await
         .unwrap()
+        .dead_letters()
 }
 
 /// `consumer|id|source|status` of what waits, by their numbers.
@@ -131,7 +132,7 @@ async fn nothing_waits<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     .await;
 }
 
-fn ids(page: &DeadLetterPage) -> Vec<i64> {
+fn ids(page: &Page<DeadLetterEntry>) -> Vec<i64> {
     page.entries.iter().map(|entry| entry.id).collect()
 }
 
@@ -156,8 +157,7 @@ on_each_database! {
         }
         let dead_letters = opened(&sandbox).await;
         let newest_first: Vec<i64> = all.iter().rev().copied().collect();
-        for (order, expected) in [(DeadLetterOrder::OldestFirst, &all), (DeadLetterOrder::NewestFirst, &newest_first)] {
-            let mut query = DeadLetterQuery::new().order(order);
+        for (mut query, expected) in [(Filter::new().oldest_first(), &all), (Filter::new(), &newest_first)] {
             let mut found = Vec::new();
             let mut sizes = Vec::new();
             loop {
@@ -167,37 +167,37 @@ on_each_database! {
                 let Some(next) = page.next else { break };
                 query = query.after(next);
             }
-            assert_eq!(&found, expected, "{order:?}");
-            assert_eq!(sizes, [50, 50, 20], "{order:?}");
+            assert_eq!(&found, expected, "{query:?}");
+            assert_eq!(sizes, [50, 50, 20], "{query:?}");
         }
 
-        let of = async |query: DeadLetterQuery| {
-            let page = dead_letters.list(&query.clone().page_size(1000)).await.unwrap();
+        let of = async |query: Filter| {
+            let page = dead_letters.list(&query.clone().limit(1000)).await.unwrap();
             assert_eq!(page.next, None);
-            assert_eq!(dead_letters.count(&query.page_size(1)).await.unwrap(), page.entries.len() as u64);
+            assert_eq!(dead_letters.count(&query).await.unwrap(), page.entries.len() as u64);
             page.entries
         };
         let every = |step: usize| (0..120).filter(|number| number % step == 0).count();
-        let new = DeadLetterQuery::new;
+        let new = Filter::new;
         assert_eq!(of(new().consumer("billing")).await.len(), every(2));
         assert_eq!(of(new().consumer("bill")).await.len(), 0);
         assert_eq!(of(new().reason(DeadLetterReason::Rejected)).await.len(), every(4));
         assert_eq!(of(new().source("shop")).await.len(), every(5));
         assert_eq!(of(new().message_type("OrderPlaced")).await.len(), every(3));
-        let one = of(new().message_id("m-60").consumer("billing").source("shop").message_type("OrderPlaced")).await;
+        let one = of(new().message_ids(["m-60"]).consumer("billing").source("shop").message_type("OrderPlaced")).await;
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].failure, "failure 60");
         assert_eq!(one[0].payload_bytes, order("m-60").payload.len() as u64);
-        assert!(of(new().message_id("m-\0")).await.is_empty());
+        assert!(of(new().message_ids(["m-\0"])).await.is_empty());
 
         // Exactly one page is the last page.
-        let exactly = new().page_size(u32::try_from(every(4)).unwrap()).reason(DeadLetterReason::Rejected);
+        let exactly = new().limit(u32::try_from(every(4)).unwrap()).reason(DeadLetterReason::Rejected);
         assert_eq!(dead_letters.list(&exactly).await.unwrap().next, None);
-        assert_eq!(dead_letters.list(&new().page_size(0)).await.unwrap().entries.len(), 1);
+        assert_eq!(dead_letters.list(&new().limit(0)).await.unwrap().entries.len(), 1);
 
         // What was on a page and is gone does not move the rest.
         let first = dead_letters.list(&new()).await.unwrap();
-        assert_eq!(dead_letters.replay(newest_first[0], "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(newest_first[0], "ada").await.unwrap(), ReplayOutcome::Queued);
         dead_letters.discard(first.next.unwrap(), "ada").await.unwrap();
         let second = dead_letters.list(&new().after(first.next.unwrap())).await.unwrap();
         assert_eq!(ids(&second), newest_first[50..100]);
@@ -245,7 +245,7 @@ on_each_database! {
         all_acked(&broker).await;
         running.stop().await;
         let dead_letters = opened(&sandbox).await;
-        let page = dead_letters.list(&DeadLetterQuery::new()).await.unwrap();
+        let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 2);
         let number = |id: &str| page.entries.iter().find(|e| e.message_id.as_deref() == Some(id)).unwrap().id;
 
@@ -257,7 +257,7 @@ on_each_database! {
         };
         let sql = format!("UPDATE inbox_dead_letters SET first_failed_at = '{first}', last_failed_at = '{last}' WHERE message_id = 'm-1'");
         Db::run(&sandbox.pool, &sql).await;
-        let shown = dead_letters.show(number("m-1")).await.unwrap();
+        let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), published);
         assert_eq!(shown.payload, published.payload);
         let entry = &shown.entry;
@@ -276,15 +276,15 @@ on_each_database! {
         assert_eq!((entry.attempts, entry.replays), (1, 0));
         assert_eq!((entry.replayed_at, &entry.replayed_by), (None, &None));
         assert!(entry.is_open());
-        let listed = dead_letters.list(&DeadLetterQuery::new().message_id("m-1")).await.unwrap();
+        let listed = dead_letters.list(&Filter::new().message_ids(["m-1"])).await.unwrap();
         assert_eq!(&listed.entries, std::slice::from_ref(entry));
 
-        let shown = dead_letters.show(number("m-2")).await.unwrap();
+        let shown = dead_letters.get(number("m-2")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), undecodable);
 
         // Stored headers that something else has changed do not keep the payload from being seen.
         Db::run(&sandbox.pool, "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'").await;
-        let shown = dead_letters.show(number("m-1")).await.unwrap();
+        let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.payload, published.payload);
         assert!(shown.envelope().is_err());
     }
@@ -297,8 +297,8 @@ on_each_database! {
         let id = keeper.keep(DeadLetterReason::AttemptsExhausted, &envelope).await;
         let other = keeper.keep(DeadLetterReason::AttemptsExhausted, &order("m-2")).await;
         let dead_letters = opened(&sandbox).await;
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Queued);
-        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), Replay::AlreadyQueued);
+        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), ReplayOutcome::AlreadyQueued);
 
         assert_eq!(waiting(&sandbox).await, ["billing|m-1|orders|pending"]);
         let kept = Db::texts(&sandbox.pool, "SELECT headers FROM inbox_messages").await.remove(0);
@@ -315,11 +315,11 @@ on_each_database! {
         assert_eq!(sandbox.attempts("m-2").await, 2, "the others' failures stay counted");
         assert_eq!(sandbox.claims("m-1").await, 0, "a message that waits has no claim");
 
-        let entry = dead_letters.show(id).await.unwrap().entry;
+        let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(!entry.is_open());
         assert!(entry.replayed_at.unwrap() >= entry.last_failed_at);
         assert_eq!((entry.replayed_by.as_deref(), entry.replays), (Some("ada"), 1));
-        assert!(dead_letters.show(other).await.unwrap().entry.is_open());
+        assert!(dead_letters.get(other).await.unwrap().entry.is_open());
         Db::assert_clean(&sandbox.pool).await;
     }
 
@@ -329,17 +329,17 @@ on_each_database! {
         let keeper = Keeper::new(&sandbox).await;
         for round in 0..5 {
             let id = keeper.keep(DeadLetterReason::Rejected, &order(&format!("m-{round}"))).await;
-            let dead_letters = opened(&sandbox).await;
+            let dead_letters = Arc::new(opened(&sandbox).await);
             let replays = (0..4).map(|number| {
-                let dead_letters = dead_letters.clone();
+                let dead_letters = Arc::clone(&dead_letters);
                 tokio::spawn(async move { dead_letters.replay(id, &format!("operator {number}")).await })
             });
-            let mut answers: Vec<Replay> =
+            let mut answers: Vec<ReplayOutcome> =
                 join_all(replays).await.into_iter().map(|answer| answer.unwrap().unwrap()).collect();
-            answers.sort_by_key(|answer| *answer != Replay::Queued);
-            assert_eq!(answers[0], Replay::Queued);
-            assert_eq!(answers[1..], [Replay::AlreadyQueued; 3]);
-            assert_eq!(dead_letters.show(id).await.unwrap().entry.replays, 1);
+            answers.sort_by_key(|answer| *answer != ReplayOutcome::Queued);
+            assert_eq!(answers[0], ReplayOutcome::Queued);
+            assert_eq!(answers[1..], [ReplayOutcome::AlreadyQueued; 3]);
+            assert_eq!(dead_letters.get(id).await.unwrap().entry.replays, 1);
         }
         assert_eq!(waiting(&sandbox).await.len(), 5);
     }
@@ -351,9 +351,9 @@ on_each_database! {
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let dead_letters = opened(&sandbox).await;
         process(&sandbox, "m-1").await;
-        let before = dead_letters.show(id).await.unwrap();
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Duplicate);
-        assert_eq!(dead_letters.show(id).await.unwrap(), before);
+        let before = dead_letters.get(id).await.unwrap();
+        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        assert_eq!(dead_letters.get(id).await.unwrap(), before);
         assert!(waiting(&sandbox).await.is_empty());
         assert_eq!(sandbox.claims("m-1").await, 1);
         assert_eq!(sandbox.attempts("m-1").await, 2);
@@ -366,7 +366,7 @@ on_each_database! {
         let keeper = Keeper::new(&sandbox).await;
         let begin = if Db::NAME == "SQLite" { "BEGIN IMMEDIATE" } else { "BEGIN" };
         let elsewhere = sandbox.another_pool(1).await;
-        for (id, end, expected) in [("m-1", "COMMIT", Replay::Duplicate), ("m-2", "ROLLBACK", Replay::Queued)] {
+        for (id, end, expected) in [("m-1", "COMMIT", ReplayOutcome::Duplicate), ("m-2", "ROLLBACK", ReplayOutcome::Queued)] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
             let dead_letters = opened(&sandbox).await;
             let claim = format!("{begin}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')");
@@ -396,11 +396,11 @@ on_each_database! {
         for id in ["m-1", "m-2", "m-3"] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
             answers.push(dead_letters.replay(entry, "ada").await.unwrap());
-            let is_open = dead_letters.show(entry).await.unwrap().entry.is_open();
+            let is_open = dead_letters.get(entry).await.unwrap().entry.is_open();
             assert_eq!(is_open, id != "m-1", "{id}");
             assert_eq!(sandbox.attempts(id).await, if is_open { 2 } else { 0 }, "{id}");
         }
-        assert_eq!(answers, [Replay::Queued, Replay::AlreadyQueued, Replay::AlreadyQueued]);
+        assert_eq!(answers, [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued, ReplayOutcome::AlreadyQueued]);
         assert_eq!(
             waiting(&sandbox).await,
             ["billing|m-1|orders|pending", "billing|m-2|elsewhere|processing", "billing|m-3|elsewhere|pending"]
@@ -418,16 +418,16 @@ on_each_database! {
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let dead_letters = opened(&sandbox).await;
         for replays in 1..3 {
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Queued);
+            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
             Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
             assert_eq!(keeper.keep(DeadLetterReason::AttemptsExhausted, &order("m-1")).await, id);
-            let entry = dead_letters.show(id).await.unwrap().entry;
+            let entry = dead_letters.get(id).await.unwrap().entry;
             assert!(entry.is_open());
             assert_eq!(entry.reason, "attempts_exhausted");
             assert_eq!((entry.replays, entry.replayed_by.as_deref()), (replays, Some("ada")));
             assert!(entry.last_failed_at >= entry.first_failed_at);
         }
-        assert_eq!(dead_letters.count(&DeadLetterQuery::new().state(DeadLetterState::All)).await.unwrap(), 1);
+        assert_eq!(dead_letters.count(&Filter::new().state(DeadLetterState::All)).await.unwrap(), 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -440,12 +440,12 @@ on_each_database! {
         let mut held = DeadLetter::new("orders", &envelope, DeadLetterReason::Blocked, &text);
         held.consumer = Some("billing");
         held.id = Some("m-1");
-        let before = dead_letters.show(id).await.unwrap();
+        let before = dead_letters.get(id).await.unwrap();
         keeper.keep_as(&held, ExistingEntry::Leave).await;
-        assert_eq!(dead_letters.show(id).await.unwrap(), before);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.get(id).await.unwrap(), before);
+        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
         keeper.keep_as(&held, ExistingEntry::Leave).await;
-        let entry = dead_letters.show(id).await.unwrap().entry;
+        let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(entry.is_open(), "its only copy would be closed");
         assert_eq!((entry.reason.as_str(), entry.failure.as_str()), ("blocked", "held back"));
     }
@@ -459,23 +459,23 @@ on_each_database! {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
             let error = dead_letters.replay(id, "ada").await.unwrap_err();
-            assert!(matches!(error, OperatorError::NeedsForce { .. }), "{error:?}");
-            for word in [&id.to_string(), reason.as_str(), "replay_anyway"] {
+            assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
+            for word in [&id.to_string(), reason.as_str(), "force_replay"] {
                 assert!(error.to_string().contains(word), "{error}");
             }
-            assert!(dead_letters.show(id).await.unwrap().entry.is_open());
+            assert!(dead_letters.get(id).await.unwrap().entry.is_open());
             assert_eq!(sandbox.claims(message).await, 1);
 
-            assert_eq!(dead_letters.replay_anyway(id, "ada").await.unwrap(), Replay::Queued);
+            assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
             assert_eq!(sandbox.claims(message).await, 0, "the claim would make it a duplicate");
-            assert!(!dead_letters.show(id).await.unwrap().entry.is_open());
-            assert_eq!(dead_letters.replay_anyway(id, "ada").await.unwrap(), Replay::AlreadyQueued);
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::AlreadyQueued);
+            assert!(!dead_letters.get(id).await.unwrap().entry.is_open());
+            assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
+            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
 
             // Its run makes a claim of its own, which is no longer in question.
             Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
             process(&sandbox, message).await;
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Duplicate);
+            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
         }
         // A refusal withdraws nothing.
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-3")).await;
@@ -485,7 +485,7 @@ on_each_database! {
             "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) VALUES ('billing', 'm-3', 'orders', '{}', '')",
         )
         .await;
-        assert_eq!(dead_letters.replay_anyway(id, "ada").await.unwrap(), Replay::AlreadyQueued);
+        assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
         assert_eq!(sandbox.claims("m-3").await, 1);
     }
 
@@ -501,8 +501,8 @@ on_each_database! {
             let mut letter = DeadLetter::new(source, &envelope, DeadLetterReason::UnknownType, &text);
             letter.id = envelope.id.as_deref();
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Queued);
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::AlreadyQueued);
+            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
             expected.push(format!("|dead-letter:{id}|{source}|pending"));
         }
         assert_eq!(waiting(&sandbox).await, expected);
@@ -516,23 +516,22 @@ on_each_database! {
         let first = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("first").id("m-1")).await;
         let second = keeper.keep(DeadLetterReason::Blocked, &Envelope::new("second").id("m-1")).await;
         for (id, other) in [(first, second), (second, first)] {
-            for refused in [dead_letters.replay(id, "ada").await, dead_letters.replay_anyway(id, "ada").await] {
+            for refused in [dead_letters.replay(id, "ada").await, dead_letters.force_replay(id, "ada").await] {
                 let error = refused.unwrap_err();
-                assert!(matches!(error, OperatorError::Beside { .. }), "{error:?}");
+                assert!(matches!(error, AdminError::Conflict { .. }), "{error:?}");
                 assert!(error.to_string().contains(&other.to_string()), "{error}");
             }
         }
         assert_eq!(sandbox.attempts("m-1").await, 2, "a refusal forgets nothing");
-        let discarded = dead_letters.discard(first, "ada").await.unwrap();
-        assert_eq!((discarded.entry.id, discarded.forgot_failures), (first, false));
+        dead_letters.discard(first, "ada").await.unwrap();
         assert_eq!(sandbox.attempts("m-1").await, 2, "they hold the other one back");
-        assert_eq!(dead_letters.replay(second, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(second, "ada").await.unwrap(), ReplayOutcome::Queued);
         assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await, [b"second"]);
 
         // What stands beside a claim holds nothing back.
         let third = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("third").id("m-2")).await;
         keeper.keep(DeadLetterReason::Collision, &Envelope::new("fourth").id("m-2")).await;
-        assert_eq!(dead_letters.replay(third, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(third, "ada").await.unwrap(), ReplayOutcome::Queued);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -542,20 +541,18 @@ on_each_database! {
         let dead_letters = opened(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let other = keeper.keep(DeadLetterReason::Rejected, &order("m-2")).await;
-        let before = dead_letters.show(id).await.unwrap().entry;
-        let discarded = dead_letters.discard(id, "ada").await.unwrap();
-        assert_eq!((discarded.entry, discarded.forgot_failures), (before, true));
+        dead_letters.discard(id, "ada").await.unwrap();
         for error in [
             dead_letters.discard(id, "ada").await.map(drop).unwrap_err(),
-            dead_letters.show(id).await.map(drop).unwrap_err(),
+            dead_letters.get(id).await.map(drop).unwrap_err(),
             dead_letters.replay(id, "ada").await.map(drop).unwrap_err(),
         ] {
-            assert!(matches!(error, OperatorError::Unknown { id: unknown } if unknown == id), "{error:?}");
+            assert!(matches!(error, AdminError::DeadLetterNotFound { id: unknown } if unknown == id), "{error:?}");
             assert!(error.to_string().contains(&id.to_string()), "{error}");
         }
         assert_eq!(sandbox.attempts("m-1").await, 0);
         assert_eq!(sandbox.attempts("m-2").await, 2);
-        dead_letters.show(other).await.unwrap();
+        dead_letters.get(other).await.unwrap();
 
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
@@ -570,13 +567,13 @@ on_each_database! {
         assert_eq!(sandbox.ledger_rows("m-2").await, 0, "its dead letter is open");
 
         // Counted failures after a replay belong to what became of that.
-        assert_eq!(dead_letters.replay(other, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(other, "ada").await.unwrap(), ReplayOutcome::Queued);
         Db::run(
             &sandbox.pool,
             "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-2', 'billing', 1, 'x')",
         )
         .await;
-        assert!(!dead_letters.discard(other, "ada").await.unwrap().forgot_failures);
+        dead_letters.discard(other, "ada").await.unwrap();
         assert_eq!(sandbox.attempts("m-2").await, 1);
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|pending"]);
     }
@@ -587,12 +584,12 @@ on_each_database! {
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
         let mut all = Vec::new();
-        for number in 0..23 {
+        for number in 0..53 {
             let reason = if number == 9 { DeadLetterReason::HandlerCommitted } else { DeadLetterReason::Rejected };
             all.push(keeper.keep(reason, &order(&format!("m-{number}"))).await);
         }
         process(&sandbox, "m-4").await;
-        assert_eq!(dead_letters.replay(all[0], "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(all[0], "ada").await.unwrap(), ReplayOutcome::Queued);
         let bystander = Envelope::new("x").id("m-x");
         let text = FailureText::new("");
         let mut letter = DeadLetter::new("other", &bystander, DeadLetterReason::Rejected, &text);
@@ -600,30 +597,22 @@ on_each_database! {
         letter.id = Some("m-x");
         keeper.keep_as(&letter, ExistingEntry::Reopen).await;
 
-        let mut pages = Vec::new();
-        let mut refused = Vec::new();
-        let query = DeadLetterQuery::new().source("orders").page_size(10);
-        let totals = dead_letters
-            .replay_all(&query, "ada", |page| {
-                pages.push((page.entries.len(), page.totals.queued));
-                refused.extend(page.entries.iter().filter(|(_, replay)| replay.is_err()).map(|(id, _)| *id));
-            })
-            .await
-            .unwrap();
-        assert_eq!((totals.queued, totals.duplicates, totals.refused, totals.already_queued), (20, 1, 1, 0));
-        assert_eq!(pages, [(10, 8), (10, 18), (2, 20)]);
-        assert_eq!(refused, [all[9]]);
+        let (query, mut seen) = (Filter::new().source("orders"), Vec::new());
+        let report = dead_letters.replay_all(&query, "ada", |progress| seen.push(progress.to_string())).await.unwrap();
+        assert_eq!((report.changed, report.skipped), (50, 1));
+        assert_eq!((seen.len(), &*seen[51]), (52, "52 of 52"));
+        assert!(matches!(report.errors[..], [(id, AdminError::NeedsForce { .. })] if id == all[9]), "{report:?}");
         let queued = waiting(&sandbox).await;
-        assert_eq!(queued.len(), 21);
+        assert_eq!(queued.len(), 51);
         assert_eq!(queued[1], "billing|m-1|orders|pending", "the earliest comes first");
-        let left = dead_letters.list(&DeadLetterQuery::new().source("orders")).await.unwrap();
+        let left = dead_letters.list(&Filter::new().source("orders")).await.unwrap();
         assert_eq!(ids(&left), [all[9], all[4]], "what was not queued is open");
 
         // Nothing is done twice.
         let again = dead_letters.replay_all(&query.state(DeadLetterState::All), "grace", |_| {}).await.unwrap();
-        assert_eq!((again.queued, again.already_queued, again.duplicates, again.refused), (0, 21, 1, 1));
-        let none = DeadLetterQuery::new().source("nowhere");
-        assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().queued, 0);
+        assert_eq!((again.changed, again.skipped, again.errors.len()), (0, 52, 1));
+        let none = Filter::new().source("nowhere");
+        assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().changed, 0);
         Db::assert_clean(&sandbox.pool).await;
     }
 
@@ -631,14 +620,14 @@ on_each_database! {
     async fn missing_and_older_tables_are_refused_by_name() {
         let sandbox = Db::fresh(5).await;
         let names = Tables::default().dead_letters("letters");
-        let error = DeadLetters::open(sandbox.pool.clone(), &names).await.unwrap_err();
+        let error = Admin::open(sandbox.pool.clone(), &names).await.unwrap_err();
         assert!(error.to_string().contains("\"letters\" does not exist"), "{error}");
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters DROP COLUMN replays").await;
-        let error = DeadLetters::open(sandbox.pool.clone(), &Tables::default()).await.unwrap_err();
+        let error = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap_err();
         assert!(error.to_string().contains("\"inbox_dead_letters\" is older"), "{error}");
         assert!(error.to_string().contains("replays"), "{error}");
-        let error = DeadLetters::open(sandbox.pool.clone(), &Tables::default().attempts("a'b")).await.unwrap_err();
-        assert!(matches!(error, OperatorError::Names(_)), "{error:?}");
+        let error = Admin::open(sandbox.pool.clone(), &Tables::default().attempts("a'b")).await.unwrap_err();
+        assert!(matches!(error, AdminError::Names(_)), "{error:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -650,17 +639,17 @@ on_each_database! {
         for by in ["", "  ", "a\0", &"x".repeat(256)] {
             for error in [
                 dead_letters.replay(id, by).await.map(drop).unwrap_err(),
-                dead_letters.replay_anyway(id, by).await.map(drop).unwrap_err(),
+                dead_letters.force_replay(id, by).await.map(drop).unwrap_err(),
                 dead_letters.discard(id, by).await.map(drop).unwrap_err(),
-                dead_letters.replay_all(&DeadLetterQuery::new(), by, |_| {}).await.map(drop).unwrap_err(),
+                dead_letters.replay_all(&Filter::new(), by, |_| {}).await.map(drop).unwrap_err(),
             ] {
-                assert!(matches!(error, OperatorError::InvalidText { .. }), "{error:?}");
+                assert!(matches!(error, AdminError::InvalidText { .. }), "{error:?}");
             }
         }
-        assert!(dead_letters.show(id).await.unwrap().entry.is_open());
+        assert!(dead_letters.get(id).await.unwrap().entry.is_open());
         let longest = "é".repeat(127);
-        assert_eq!(dead_letters.replay(id, &longest).await.unwrap(), Replay::Queued);
-        assert_eq!(dead_letters.show(id).await.unwrap().entry.replayed_by.as_deref(), Some(longest.as_str()));
+        assert_eq!(dead_letters.replay(id, &longest).await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(dead_letters.get(id).await.unwrap().entry.replayed_by.as_deref(), Some(longest.as_str()));
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
@@ -685,7 +674,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         broker.publish("orders", order("m-9"));
         let dead_letters = opened(&sandbox).await;
-        let open = DeadLetterQuery::new().message_id("m-9");
+        let open = Filter::new().message_ids(["m-9"]);
         let is_open = || async { dead_letters.count(&open).await.unwrap() == 1 };
         eventually("a dead letter", is_open).await;
         all_acked(&broker).await;
@@ -693,22 +682,22 @@ on_each_database! {
 
         // Too early: it has all its attempts again, and is open again after them.
         let before = handler.runs.load(Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
         eventually("it failed again", is_open).await;
         nothing_waits(&sandbox).await;
         let runs = handler.runs.load(Ordering::SeqCst) - before;
         assert!(runs >= 2, "{runs} runs are not all attempts");
-        let entry = dead_letters.show(id).await.unwrap().entry;
+        let entry = dead_letters.get(id).await.unwrap().entry;
         assert_eq!((entry.attempts, entry.replays, entry.reason.as_str()), (2, 1, "attempts_exhausted"));
         assert_eq!(sandbox.ledger_rows("m-9").await, 0);
 
         handler.is_repaired.store(true, Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), ReplayOutcome::Queued);
         eventually("it is processed", || async { sandbox.ledger_rows("m-9").await == 1 }).await;
         nothing_waits(&sandbox).await;
         let runs = handler.runs.load(Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), Replay::Duplicate);
-        let entry = dead_letters.show(id).await.unwrap().entry;
+        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(!entry.is_open());
         assert_eq!((entry.replays, entry.replayed_by.as_deref()), (2, Some("grace")));
         // Another copy is known too.
@@ -731,26 +720,26 @@ on_each_database! {
         broker.publish("orders", order("m-2"));
         all_acked(&broker).await;
         let dead_letters = opened(&sandbox).await;
-        let page = dead_letters.list(&DeadLetterQuery::new()).await.unwrap();
+        let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 1);
         let entry = &page.entries[0];
         assert_eq!((entry.reason.as_str(), entry.message_type.as_deref()), ("unknown_type", Some("OrderPlaced.v2")));
         assert!(entry.failure.contains("OrderPlaced.v2"), "{}", entry.failure);
         // Nobody takes it yet: its entry is open again.
-        assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
         nothing_waits(&sandbox).await;
-        assert_eq!(ids(&dead_letters.list(&DeadLetterQuery::new()).await.unwrap()), [entry.id]);
+        assert_eq!(ids(&dead_letters.list(&Filter::new()).await.unwrap()), [entry.id]);
         running.stop().await;
 
         let both = inbox(&sandbox, &broker).serve(charge_first_version::handler()).serve(charge_second_version::handler());
         let running = Running::start(both.build().await.unwrap());
         for _ in 0..2 {
-            assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), Replay::Queued);
+            assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
             nothing_waits(&sandbox).await;
             sandbox.assert_stored_once("m-1").await;
         }
         running.stop().await;
-        assert_eq!(dead_letters.count(&DeadLetterQuery::new()).await.unwrap(), 0);
+        assert_eq!(dead_letters.count(&Filter::new()).await.unwrap(), 0);
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(sandbox.balance("acc-1").await, 200);
     }
@@ -785,10 +774,10 @@ on_each_database! {
                 for (number, id) in all.iter().enumerate() {
                     if number % 3 == 0 {
                         match dead_letters.discard(*id, by).await {
-                            Ok(_) => discarded += 1,
-                            Err(error) => assert!(matches!(error, OperatorError::Unknown { .. }), "{error:?}"),
+                            Ok(()) => discarded += 1,
+                            Err(error) => assert!(matches!(error, AdminError::DeadLetterNotFound { .. }), "{error:?}"),
                         }
-                    } else if dead_letters.replay(*id, by).await.unwrap() == Replay::Queued {
+                    } else if dead_letters.replay(*id, by).await.unwrap() == ReplayOutcome::Queued {
                         queued += 1;
                     }
                     // The broker has copies of its own.
@@ -811,8 +800,8 @@ on_each_database! {
         assert_eq!(sandbox.balance("acc-1").await, 2_000);
         let dead_letters = opened(&sandbox).await;
         // What a copy processed before its replay stays open, and is a duplicate.
-        for entry in dead_letters.list(&DeadLetterQuery::new()).await.unwrap().entries {
-            assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), Replay::Duplicate);
+        for entry in dead_letters.list(&Filter::new()).await.unwrap().entries {
+            assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
         }
         Db::assert_clean(&sandbox.pool).await;
     }

@@ -8,12 +8,11 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
     on_each_database, order,
 };
+use inbox_runtime::admin::{Admin, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterQuery, Replay};
-use inbox_runtime::stored::{ReplayRequest, Selection, StoppedAggregate, StoredMessages};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, MessageId, OperatorError, PurgePolicy, Retention,
-    State, Tables, Tx, inbox_handler,
+    AdminError, Attempt, Envelope, HandlerError, Inbox, MessageId, PurgePolicy, Retention, State,
+    Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Database as _, PgPool, Postgres};
@@ -27,12 +26,12 @@ const REQUEST: ReplayRequest<'_> = ReplayRequest {
     why: "the VAT was wrong",
 };
 
-async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, StoredMessages<Db>) {
+async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
     let sandbox = Db::fresh(8).await;
-    let stored = StoredMessages::open(sandbox.pool.clone(), &Tables::default())
+    let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
         .await
         .unwrap();
-    (sandbox, stored)
+    (sandbox, admin)
 }
 
 /// Orders that billing has just done, with their claims.
@@ -80,10 +79,10 @@ async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
         .join(" ")
 }
 
-async fn the_stopped<Db: TestDatabase>(stored: &StoredMessages<Db>) -> StoppedAggregate {
-    let mut page = stored.stopped(None, None).await.unwrap();
-    assert_eq!((page.aggregates.len(), page.next), (1, None), "{page:?}");
-    page.aggregates.remove(0)
+async fn the_blocked<Db: TestDatabase>(admin: &Admin<Db>) -> BlockedKey {
+    let mut page = admin.messages().blocked(&Filter::new()).await.unwrap();
+    assert_eq!((page.entries.len(), page.next), (1, None), "{page:?}");
+    page.entries.remove(0)
 }
 
 on_each_database! {
@@ -112,46 +111,46 @@ on_each_database! {
     /// C06, K12
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resumed_head_runs_before_those_that_wait_or_stops_them_again() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().first("b", [FAIL.into(), FAIL.into(), vec![]])).await;
         let mut letter = 0;
         for replays in 0..2 {
             assert_eq!(ledger(&sandbox).await, "a");
-            let stopped = the_stopped(&stored).await;
+            let stopped = the_blocked(&admin).await;
             assert_eq!((&*stopped.ordering_key, &*stopped.message_id, stopped.waiting), ("acc-1", "b", 2));
             let entry = stopped.dead_letter.unwrap();
             assert_eq!((&*entry.failure, entry.replays), ("the account is closed", replays));
             letter = entry.id;
             set(&sandbox, "b", "lost_leases = 3").await;
-            assert_eq!(stored.resume(stopped.head, "ada").await.unwrap(), Replay::Queued);
+            assert_eq!(admin.messages().resume(stopped.head, "ada").await.unwrap(), ReplayOutcome::Queued);
         }
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        assert_eq!(stored.dead_letters().replay(letter, "ada").await.unwrap(), Replay::Duplicate);
-        assert_eq!(stored.dead_letters().replay_anyway(letter, "ada").await.unwrap(), Replay::Queued);
+        assert_eq!(admin.dead_letters().replay(letter, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        assert_eq!(admin.dead_letters().force_replay(letter, "ada").await.unwrap(), ReplayOutcome::Queued);
         assert_eq!(ledger(&sandbox).await, "a b c d b");
         stage.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_is_forgotten() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL).once("c", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
-        let a = the_stopped(&stored).await;
-        stored.skip(a.head, "ada").await.unwrap();
+        let a = the_blocked(&admin).await;
+        admin.messages().skip(a.head, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b");
-        let again = stored.skip(a.head, "ada").await;
-        assert!(matches!(again, Err(OperatorError::NotStopped { .. })), "{again:?}");
+        let again = admin.messages().skip(a.head, "ada").await;
+        assert!(matches!(again, Err(AdminError::NotBlocked { .. })), "{again:?}");
 
         let a = a.dead_letter.unwrap().id;
-        for answer in [Replay::Queued, Replay::AlreadyQueued] {
-            assert_eq!(stored.dead_letters().replay(a, "ada").await.unwrap(), answer);
+        for answer in [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued] {
+            assert_eq!(admin.dead_letters().replay(a, "ada").await.unwrap(), answer);
         }
-        stored.dead_letters().discard(a, "ada").await.unwrap();
+        admin.dead_letters().discard(a, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b");
 
-        let c = the_stopped(&stored).await.dead_letter.unwrap().id;
-        stored.dead_letters().discard(c, "ada").await.unwrap();
+        let c = the_blocked(&admin).await.dead_letter.unwrap().id;
+        admin.dead_letters().discard(c, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b a d");
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "b a d c");
@@ -160,28 +159,28 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_was_refused_on_receipt_is_stored_by_the_replay_of_its_dead_letter() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default()).await;
         // It can be decoded, but has no ordering key.
         stage.broker.publish("orders", Envelope::new(r#"["acc-1", 100]"#).id("e").message_type("Terse"));
         all_acked(&stage.broker).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        stored.dead_letters().replay_all(&DeadLetterQuery::new(), "ada", |_| {}).await.unwrap();
+        admin.dead_letters().replay_all(&Filter::new(), "ada", |_| {}).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e");
-        stored.replay(&Selection::new().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
+        admin.messages().replay(&Filter::new().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e e");
         stage.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_skip_waits_for_a_next_message_that_somebody_has_locked() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["stopped", "waiting"]).await;
         set(&sandbox, "%", "status = message_id, ordering_key = 'acc-1'").await;
-        let head = the_stopped(&stored).await.head;
+        let head = the_blocked(&admin).await.head;
         let mut other = sandbox.pool.begin().await.unwrap();
         sqlx::query("UPDATE inbox_messages SET source = 'shop' WHERE id = 2").execute(&mut *other).await.unwrap();
-        let skip = tokio::spawn(async move { stored.skip(head, "ada").await });
+        let skip = tokio::spawn(async move { admin.messages().skip(head, "ada").await });
         Db::until_one_waits(&sandbox.pool).await;
         other.rollback().await.unwrap();
         skip.await.unwrap().unwrap();
@@ -190,50 +189,56 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn discarding_another_message_under_the_id_of_a_head_leaves_its_aggregate_stopped() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
         stage.broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":7}"#).id("a"));
         all_acked(&stage.broker).await;
-        let letters = stored.dead_letters().list(&DeadLetterQuery::new()).await.unwrap().entries;
-        stored.dead_letters().discard(letters[0].id, "ada").await.unwrap();
+        let letters = admin.dead_letters().list(&Filter::new()).await.unwrap().entries;
+        admin.dead_letters().discard(letters[0].id, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "");
-        assert_eq!(the_stopped(&stored).await.dead_letter.as_ref(), Some(&letters[1]));
+        assert_eq!(the_blocked(&admin).await.dead_letter.as_ref(), Some(&letters[1]));
         stage.stop().await;
     }
 
     #[tokio::test]
-    async fn stopped_aggregates_are_listed_page_by_page() {
-        let (sandbox, stored) = opened::<Db>().await;
+    async fn blocked_keys_are_listed_page_by_page() {
+        let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..52).map(|n| n.to_string())).await;
         set(&sandbox, "%", "status = 'stopped', ordering_key = message_id").await;
         set(&sandbox, "7", "consumer_name = 'mail'").await;
-        let first = stored.stopped(Some("billing"), None).await.unwrap();
-        let second = stored.stopped(Some("billing"), first.next).await.unwrap();
-        assert_eq!((first.aggregates.len(), second.aggregates.len(), second.next), (50, 1, None));
-        let resumed = stored.resume(second.aggregates[0].head, "ada").await;
-        assert!(matches!(resumed, Err(OperatorError::NoDeadLetter { .. })), "{resumed:?}");
+        let billing = Filter::new().consumer("billing");
+        let first = admin.messages().blocked(&billing).await.unwrap();
+        let second = admin.messages().blocked(&billing.after(first.next.unwrap())).await.unwrap();
+        assert_eq!((first.entries.len(), second.entries.len(), second.next), (50, 1, None));
+        let resumed = admin.messages().resume(second.entries[0].head, "ada").await;
+        assert!(matches!(resumed, Err(AdminError::NoDeadLetter { .. })), "{resumed:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replay_runs_in_order_and_once_under_its_id() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().first("a", [vec![], FAIL.into(), vec![]])).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        let selection = Selection::new().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
-        assert_eq!(stored.dry_run(&selection).await.unwrap().to_string(), "3 messages would be replayed");
+        let filter = Filter::new().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
+        assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), 3);
 
-        let at_once = join_all([(); 3].map(|()| stored.replay(&selection, REQUEST, |_| {}))).await;
+        let messages = admin.messages();
+        let at_once = join_all([(); 3].map(|()| messages.replay(&filter, REQUEST, |_| {}))).await;
         assert_eq!(at_once.into_iter().map(|replayed| replayed.unwrap().queued).sum::<u64>(), 3);
         assert_eq!(ledger(&sandbox).await, "a b c d", "the first fails, and holds up the others");
-        stored.resume(the_stopped(&stored).await.head, "ada").await.unwrap();
+        admin.messages().resume(the_blocked(&admin).await.head, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
 
-        let again = stored.replay(&selection, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
+        let again = admin.messages().replay(&filter, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
         assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages now, and 3 before");
         assert_eq!((&*again.record.by, &*again.record.why), (REQUEST.by, REQUEST.why));
-        let other = stored.replay(&Selection::new(), REQUEST, |_| {}).await;
-        assert!(matches!(other, Err(OperatorError::ReplayIdUsed { .. })), "{other:?}");
+        let log = admin.audit_log(10).await.unwrap();
+        let first = log.iter().find(|entry| entry.action.contains(REQUEST.why)).unwrap();
+        assert_eq!((&*first.by, first.result.as_deref()), ("ada", Some("3 queued")));
+        assert!(log.iter().any(|entry| entry.by == "bob"), "{log:?}");
+        let other = admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await;
+        assert!(matches!(other, Err(AdminError::ReplayIdUsed { .. })), "{other:?}");
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
         stage.stop().await;
@@ -241,14 +246,14 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_replay_goes_on_where_it_was() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..1200).map(|n| n.to_string())).await;
         set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
-        let (all, interrupt) = (Selection::new(), Notify::new());
+        let (messages, all, interrupt) = (admin.messages(), Filter::new(), Notify::new());
         tokio::select! {
             biased;
             () = interrupt.notified() => {}
-            ended = stored.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
+            ended = messages.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
         }
         assert_eq!(sandbox.claims_total().await, 700);
         // Workers finish what is queued, by a clock that is behind, and the one that was not done at the start.
@@ -256,7 +261,7 @@ on_each_database! {
         set(&sandbox, "700", &format!("next_attempt_at = {}", Db::in_seconds(1))).await;
 
         let mut seen = Vec::new();
-        let rest = stored.replay(&all, REQUEST, |progress| seen.push(progress.to_string())).await.unwrap();
+        let rest = admin.messages().replay(&all, REQUEST, |progress| seen.push(progress.to_string())).await.unwrap();
         assert_eq!(seen, ["1000 of 1199", "1199 of 1199"]);
         assert_eq!((rest.queued, rest.record.messages), (699, 1199));
         let expected: Vec<_> = (500..1200).filter(|n| *n != 700).map(|n| n.to_string()).collect();
@@ -266,11 +271,11 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_is_purged_under_a_replay_keeps_its_claim() {
-        let (sandbox, stored) = opened::<Db>().await;
+        let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["purged", "kept"]).await;
         let mut purge = sandbox.pool.begin().await.unwrap();
         sqlx::query("DELETE FROM inbox_messages WHERE message_id = 'purged'").execute(&mut *purge).await.unwrap();
-        let replay = tokio::spawn(async move { stored.replay(&Selection::new(), REQUEST, |_| {}).await });
+        let replay = tokio::spawn(async move { admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await });
         Db::until_one_waits(&sandbox.pool).await;
         purge.commit().await.unwrap();
         assert_eq!(replay.await.unwrap().unwrap().queued, 1);
@@ -278,15 +283,15 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn a_selection_takes_what_is_done_and_meets_all_its_conditions() {
-        let (sandbox, stored) = opened::<Db>().await;
+    async fn a_filter_takes_what_is_done_and_meets_all_its_conditions() {
+        let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["old", "mail", "paid", "dead", "plain"]).await;
         set(&sandbox, "old", &format!("received_at = {}", Db::in_seconds(-2 * DAY))).await;
         set(&sandbox, "mail", "consumer_name = 'mail'").await;
         set(&sandbox, "paid", "message_type = 'OrderPaid'").await;
         set(&sandbox, "dead", "status = 'dead'").await;
-        let (all, yesterday) = (Selection::new, SystemTime::now() - Duration::from_hours(24));
-        for (selection, count) in [
+        let (all, yesterday) = (Filter::new, SystemTime::now() - Duration::from_hours(24));
+        for (filter, count) in [
             (all(), 4),
             (all().consumer("mail"), 1),
             (all().message_type("OrderPaid"), 1),
@@ -295,8 +300,38 @@ on_each_database! {
             (all().message_ids(["old", "PAID", "dead", "'\0"]), 1),
             (all().message_ids([""; 0]), 0),
         ] {
-            assert_eq!(stored.dry_run(&selection).await.unwrap().messages, count, "{selection:?}");
+            assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), count, "{filter:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_bulk_action_rejects_a_condition_that_it_would_ignore() {
+        let (sandbox, admin) = opened::<Db>().await;
+        done(&sandbox, ["a"]).await;
+        let (letters, messages, new) = (admin.dead_letters(), admin.messages(), Filter::new);
+        for (condition, error) in [
+            ("source", messages.replay(&new().source("shop"), REQUEST, |_| {}).await.unwrap_err()),
+            ("message_type", messages.retry_now(&new().message_type("OrderPaid"), "ada", |_| {}).await.unwrap_err()),
+            ("since", letters.replay_all(&new().since(SystemTime::now()), "ada", |_| {}).await.unwrap_err()),
+            ("limit", letters.discard_all(&new().limit(1), "ada", |_| {}).await.unwrap_err()),
+        ] {
+            assert!(matches!(error, AdminError::UnsupportedFilter { condition: found, .. } if found == condition), "{error:?}");
+        }
+        assert_eq!(ids_where(&sandbox, "status = 'done'").await, ["a"]);
+        assert_eq!(sandbox.claims("a").await, 1);
+    }
+
+    #[tokio::test]
+    async fn audit_entries_expire_but_a_replay_id_stays_used() {
+        let (sandbox, admin) = opened::<Db>().await;
+        done(&sandbox, ["a"]).await;
+        admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await.unwrap();
+        admin.outbox().retry_all("bob").await.unwrap();
+        Db::run(&sandbox.pool, &format!("UPDATE inbox_audit SET started_at = {}", Db::in_seconds(-91 * DAY))).await;
+        let error = admin.dead_letters().discard(7, "grace").await.unwrap_err();
+        let log = admin.audit_log(10).await.unwrap();
+        assert_eq!(Vec::from_iter(log.iter().map(|entry| &*entry.by)), ["grace", "ada"]);
+        assert_eq!((&*log[0].action, &log[0].result), ("discard dead letter 7", &Some(error.to_string())));
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -328,14 +363,14 @@ on_each_database! {
         let script = cases.iter().fold(Script::default(), |script, case| script.always(case.0, case.1.clone()));
         let inbox = Inbox::builder(sandbox.pool.clone()).register(charge::handler()).state(script).build().await.unwrap();
 
-        let report = inbox.dry_run(&Selection::new(), |_| {}).await.unwrap();
+        let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
         let (failed, first) = (cases.len(), r#""fails" of `billing`, because no\u{1b}[2J"#);
         let begins = format!("40 of {} would succeed, these {failed} would not:\n  {first}\n", 40 + failed);
         assert!(report.to_string().starts_with(&begins), "{report}");
         for (found, (id, _, says)) in report.failures.iter().zip(cases) {
             assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
         }
-        let dead = tokio::spawn(async move { inbox.dry_run_dead(&Selection::new(), |_| {}).await });
+        let dead = tokio::spawn(async move { inbox.dry_run_dead(&Filter::new(), |_| {}).await });
         assert_eq!(dead.await.unwrap().unwrap().to_string(), "1 of 1 would succeed");
         assert_eq!((sandbox.ledger_total().await, sandbox.balance("acc-1").await), (0, 0));
         assert_eq!(sandbox.claims_total().await, claims);
@@ -353,7 +388,7 @@ on_each_database! {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["a", "b"]).await;
         let inbox = Inbox::builder(sandbox.pool.clone()).register(hang::handler()).build().await.unwrap();
-        let report = inbox.dry_run(&Selection::new(), |_| {}).await.unwrap();
+        let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
         assert_eq!(report.to_string().matches("did not finish within 50ms").count(), 2, "{report}");
         assert_eq!(sandbox.ledger_total().await, 0);
     }
@@ -395,7 +430,7 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
         .behind_transaction_pooler()
         .register(postgres::charge::handler())
         .state(Script::default().once("commits", [run("COMMIT")]));
-    let (inbox, all) = (inbox.build().await.unwrap(), Selection::new());
+    let (inbox, all) = (inbox.build().await.unwrap(), Filter::new());
     let report = inbox.dry_run(&all, |_| {}).await.unwrap();
     assert_eq!(
         (report.succeeded, sandbox.ledger_total().await),
@@ -403,8 +438,13 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
         "{report}"
     );
 
-    let stored = StoredMessages::open_behind_transaction_pooler(pool, &Tables::default()).await;
-    stored.unwrap().replay(&all, REQUEST, |_| {}).await.unwrap();
+    let admin = Admin::open_behind_transaction_pooler(pool, &Tables::default()).await;
+    admin
+        .unwrap()
+        .messages()
+        .replay(&all, REQUEST, |_| {})
+        .await
+        .unwrap();
     let running = Running::start(inbox);
     ledger(&sandbox).await;
     running.stop().await;

@@ -63,7 +63,7 @@ on_each_database! {
         // Of the failing one and the undecodable one: each dead letter with an id has a counted failure.
         assert_eq!(count(tables.attempts_name()).await, 2);
         assert_eq!(count(tables.messages_name()).await, 0);
-        assert_eq!(count(tables.replays_name()).await, 0);
+        assert_eq!(count(tables.audit_name()).await, 0);
         assert_eq!(count(tables.migrations_name()).await, 1);
     }
 
@@ -81,7 +81,7 @@ on_each_database! {
             .attempts("Versuche %s $1 ?1")
             .messages("\u{2026}wartet")
             .locks("In Use")
-            .replays("Noch einmal")
+            .audit("Noch einmal")
             .outbox("Out Box")
             .steps("Schritt für Schritt")
             .reports("Wer war’s")
@@ -101,7 +101,7 @@ on_each_database! {
                 Tables::default().attempts(name),
                 Tables::default().messages(name),
                 Tables::default().locks(name),
-                Tables::default().replays(name),
+                Tables::default().audit(name),
                 Tables::default().outbox(name),
                 Tables::default().steps(name),
                 Tables::default().migrations(name),

@@ -4,8 +4,8 @@ use std::future::pending;
 
 use futures_util::future::join_all;
 use inbox_guarantees::{TestDatabase, eventually, on_each_database, on_each_server};
+use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::monitor::Condition;
-use inbox_runtime::outbox::OutboxState;
 use inbox_runtime::{Publish as _, PurgePolicy, Retention};
 use sqlx::Sqlite;
 
@@ -52,7 +52,7 @@ on_each_database! {
             scene.publish(&["a-4", "b-1", "x"]).await;
             scene.post.expect(&["a-1", "b-1", "x"]).await;
             scene.until_rows(3, "status = 'waiting'").await;
-            let waiting = scene.outbox().await.list(OutboxState::Waiting, 0, 1).await.unwrap();
+            let waiting = scene.outbox().await.list(OutboxState::Waiting, &Filter::new().limit(1)).await.unwrap().entries;
             assert!(waiting[0].failure.as_ref().unwrap().contains("`events`"), "{waiting:?}");
             scene.post.recover();
             scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "b-1", "x"]).await;

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use inbox_guarantees::{Running, Sandbox, TestDatabase, eventually};
+use inbox_runtime::admin::{Admin, Outbox};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::outbox::Outbox;
 use inbox_runtime::{Inbox, InboxBuilder, Monitor, Publish as _, RetryPolicy, Tables};
 use sqlx::Transaction;
 
@@ -86,9 +86,10 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 
     pub(crate) async fn outbox(&self) -> Outbox<Db> {
-        Outbox::open(self.sandbox.pool.clone(), &Tables::default())
+        Admin::open(self.sandbox.pool.clone(), &Tables::default())
             .await
             .unwrap()
+            .outbox()
     }
 
     pub(crate) async fn run(&self, sql: &str) {

@@ -1,10 +1,11 @@
 //! W37: what will never go out is set aside with its reason. It stops its own key at most, and an outage sets nothing aside.
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
-use inbox_runtime::OperatorError;
+use inbox_runtime::AdminError;
+use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::handler::OnDeadLetter;
 use inbox_runtime::monitor::Condition;
-use inbox_runtime::outbox::{OutboxState, RelayPolicy};
+use inbox_runtime::outbox::RelayPolicy;
 use sqlx::Sqlite;
 
 use crate::post::Fault;
@@ -25,12 +26,12 @@ on_each_database! {
         assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
 
         let outbox = scene.outbox().await;
-        let dead = outbox.list(OutboxState::Dead, 0, 10).await.unwrap();
+        let dead = outbox.list(OutboxState::Dead, &Filter::new()).await.unwrap().entries;
         let [a, b] = &dead[..] else { panic!("{dead:?}") };
         assert_eq!((a.held_key.as_deref(), a.attempts), (Some("a"), 1));
         assert!(a.failure.as_ref().unwrap().ends_with("cannot be published: not this one"), "{a:?}");
-        assert_eq!(outbox.message(b.id).await.unwrap().unwrap().payload, r#""b-1""#);
-        assert_eq!(outbox.list(OutboxState::Dead, a.id, 10).await.unwrap(), dead[1..]);
+        assert_eq!(outbox.get(b.id).await.unwrap().unwrap().payload, r#""b-1""#);
+        assert_eq!(outbox.list(OutboxState::Dead, &Filter::new().after(a.id)).await.unwrap().entries, dead[1..]);
 
         scene.post.recover();
         several_polls().await;
@@ -40,7 +41,7 @@ on_each_database! {
         scene.post.expect(&["a-1", "a-2", "b-2", "c-1", "x"]).await;
         scene.until_rows(0, "status <> 'sent'").await;
         for again in [outbox.retry(a.id, "ada").await, outbox.discard(a.id, "ada").await, outbox.discard(b.id, "ada").await] {
-            assert!(matches!(again, Err(OperatorError::NotInOutbox { .. })), "{again:?}");
+            assert!(matches!(again, Err(AdminError::NotInOutbox { .. })), "{again:?}");
         }
         running.stop().await;
     }
@@ -60,7 +61,7 @@ on_each_database! {
 
         scene.post.recover();
         let outbox = scene.outbox().await;
-        assert!(matches!(outbox.redirect("events", " ", "ada").await, Err(OperatorError::InvalidText { .. })));
+        assert!(matches!(outbox.redirect("events", " ", "ada").await, Err(AdminError::InvalidText { .. })));
         assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
         let running = start(scene.relay()).await;
         scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"]).await;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use inbox_guarantees::{
     OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
+use inbox_runtime::admin::Filter;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::stored::Selection;
 use inbox_runtime::{
     Attempt, HandlerError, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, Retention, State,
     Steps, Tx, inbox_handler,
@@ -253,7 +253,7 @@ async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
     let (scene, card) = with_card::<MySql>().await;
     let packet = MySql::number(
         &scene.sandbox.pool,
-        "SELECT CAST(@@max_allowed_packet AS SIGNED)",
+        "SELECT CAST(max_allowed_packet AS SIGNED)",
     )
     .await;
     let running =
@@ -395,7 +395,7 @@ async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_dry_run_make
         .await
         .unwrap();
     let report = repaired
-        .dry_run(&Selection::new().consumer("billing"), |_| {})
+        .dry_run(&Filter::new().consumer("billing"), |_| {})
         .await
         .unwrap()
         .to_string();

@@ -1,8 +1,8 @@
 //! The messages of an aggregate run in the order of their receipt, while others go on (case C39, corner K25).
 
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
+use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter, OrderBy};
-use inbox_runtime::stored::{ReplayRequest, Selection, StoredMessages};
 use inbox_runtime::testing::Step;
 use inbox_runtime::{Envelope, HandlerError, Tables};
 
@@ -24,11 +24,11 @@ on_each_database! {
         scene.clerk.repair();
         scene.store(ORDERED, &["b-2"]).await;
 
-        let stored = StoredMessages::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         let request = ReplayRequest { id: "fix", by: "ada", why: "a bug" };
-        stored.replay(&Selection::new(), request, |_| {}).await.unwrap();
-        let head = stored.stopped(None, None).await.unwrap().aggregates[0].head;
-        stored.resume(head, "ada").await.unwrap();
+        admin.messages().replay(&Filter::new(), request, |_| {}).await.unwrap();
+        let head = admin.messages().blocked(&Filter::new()).await.unwrap().entries[0].head;
+        admin.messages().resume(head, "ada").await.unwrap();
         let running = start(scene.worker(ORDERED)).await;
         scene.expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"]).await;
         running.stop().await;

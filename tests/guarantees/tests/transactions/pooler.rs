@@ -10,10 +10,10 @@ use inbox_guarantees::{
     eventually, order,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::{DeadLetterQuery, DeadLetters};
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, OperatorError, PurgePolicy, Retention,
+    AdminError, Attempt, HandlerError, Inbox, InboxBuilder, MessageId, PurgePolicy, Retention,
     RetryPolicy, Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -230,22 +230,23 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     const LETTERS: usize = 12;
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
-    let refused = DeadLetters::open(pool.clone(), &Tables::default()).await;
+    let refused = Admin::open(pool.clone(), &Tables::default()).await;
     let refused = refused.unwrap_err().to_string();
     assert!(
         refused.contains("open_behind_transaction_pooler"),
         "{refused}"
     );
     let tables = Tables::default();
-    let direct = DeadLetters::open_behind_transaction_pooler(sandbox.pool.clone(), &tables).await;
+    let direct = Admin::open_behind_transaction_pooler(sandbox.pool.clone(), &tables).await;
     let refused = direct.unwrap_err().to_string();
     assert!(
         refused.contains("server_reset_query_always = 1"),
         "{refused}"
     );
-    let letters = DeadLetters::open_behind_transaction_pooler(pool.clone(), &Tables::default())
+    let admin = Admin::open_behind_transaction_pooler(pool.clone(), &Tables::default())
         .await
         .unwrap();
+    let letters = admin.dead_letters();
 
     let broker = MemoryBroker::new();
     let start = async |is_repaired: bool| {
@@ -271,20 +272,23 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     assert_eq!(sandbox.dead_letters().await, ["rejected"; LETTERS]);
 
     let running = start(true).await;
-    let query = DeadLetterQuery::new().page_size(5);
+    let query = Filter::new();
     assert_eq!(letters.count(&query).await.unwrap(), LETTERS as u64);
-    let page = letters.list(&query).await.unwrap();
+    let page = letters.list(&query.clone().limit(5)).await.unwrap();
     assert_eq!(page.entries.len(), 5);
     let acts = (0..4).map(|place| {
-        let (letters, page) = (letters.clone(), page.clone());
+        let (letters, page) = (admin.dead_letters(), page.clone());
         tokio::spawn(async move {
             let mut discarded = 0;
             for entry in &page.entries {
-                let shown = letters.show(entry.id).await;
+                let shown = letters.get(entry.id).await;
                 match shown {
                     Ok(shown) => assert_eq!(*shown.payload, *order("any").payload),
                     Err(error) => {
-                        assert!(matches!(error, OperatorError::Unknown { .. }), "{error}");
+                        assert!(
+                            matches!(error, AdminError::DeadLetterNotFound { .. }),
+                            "{error}"
+                        );
                     }
                 }
                 let key = entry.message_id.as_deref().unwrap();
@@ -303,7 +307,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     }
     assert_eq!(discarded, 2);
     let totals = letters.replay_all(&query, "ada", |_| ()).await.unwrap();
-    assert_eq!(totals.queued, LETTERS as u64 - 5);
+    assert_eq!(totals.changed, LETTERS as u64 - 5);
     eventually("what was not discarded is done", || async {
         sandbox.ledger_total().await == LETTERS as i64 - 2
     })

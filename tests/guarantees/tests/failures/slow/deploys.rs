@@ -6,8 +6,8 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::admin::Admin;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::dead_letters::DeadLetters;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Tables, Tx, inbox_handler,
@@ -136,9 +136,10 @@ async fn what_a_wrong_id_has_refused_is_replayed_for_its_consumer_alone() {
     let shop = Shop::with_orders(2).await;
     let (_, running) = shop.deploy(other_id::handler()).await;
     all_acked(&shop.broker).await;
-    let letters = DeadLetters::open(shop.sandbox.pool.clone(), &Tables::default())
+    let letters = Admin::open(shop.sandbox.pool.clone(), &Tables::default())
         .await
-        .unwrap();
+        .unwrap()
+        .dead_letters();
     letters.replay(1, "ada").await.unwrap();
     eventually("it is refused again", || async {
         shop.sandbox.dead_letters().await.len() == 3

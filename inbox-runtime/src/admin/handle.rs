@@ -1,0 +1,295 @@
+//! `Admin` itself: opening the tables, and the audit log.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use inbox_core::{Isolation, Tables};
+use sqlx::Pool;
+use tokio::sync::Mutex;
+
+use super::validate::check_name;
+use super::{AdminError, DeadLetters, Messages, Outbox, TableStats};
+use crate::connection::ClosedUnlessDone;
+use crate::db::{
+    AuditEntry, AuditRows, FailureText, Finding, InboxDatabase, Layout, Requisites, Severity,
+    TransactionOptions,
+};
+use crate::maintenance::inspect;
+use crate::model::Context;
+use crate::observe::Clock;
+
+/// How long a change waits for a copy of the message that is in flight.
+pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When the server ends a transaction whose client is gone.
+const IDLE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Inspects and repairs an inbox through its database.
+///
+/// An `Admin` needs no running inbox. It is also safe to use while inboxes run, and from several processes at once. Each
+/// call uses one connection of the pool at a time. Clones share the pool.
+///
+/// Every method that changes something takes the operator's name as `by` (1 to 255 bytes), and writes an entry to the
+/// [audit log](Self::audit_log). If you drop the future of a bulk action, the changes made so far remain.
+///
+/// # Examples
+///
+/// ```no_run
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::AdminError> {
+/// use inbox_runtime::admin::Filter;
+/// use inbox_runtime::{Admin, Tables};
+///
+/// let admin = Admin::open(pool, &Tables::default()).await?;
+/// for alert in admin.status().await?.alerts {
+///     println!("{alert}");
+/// }
+///
+/// let billing = Filter::new().consumer("billing");
+/// for entry in admin.dead_letters().list(&billing).await?.entries {
+///     println!("{} {:?}: {}", entry.id, entry.message_id, entry.failure);
+/// }
+/// let report = admin.dead_letters().replay_all(&billing, "ada", |progress| println!("{progress}")).await?;
+/// println!("{} queued", report.changed);
+/// # Ok(()) }
+/// ```
+pub struct Admin<Db: InboxDatabase> {
+    pub(super) pool: Pool<Db>,
+    pub(super) layout: Arc<Layout<Db>>,
+    /// The SQL that begins a transaction.
+    pub(super) begin: Arc<str>,
+    /// What `status` measured itself because no inbox had reported table statistics.
+    pub(super) cached_stats: Arc<Mutex<Option<CachedStats>>>,
+}
+
+type CachedStats = (Instant, Vec<TableStats>);
+
+/// The result of [`Admin::check`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckReport {
+    /// Findings that prevent an inbox from starting.
+    pub problems: Vec<String>,
+    /// Findings that an inbox would only log.
+    pub warnings: Vec<String>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Opens the inbox tables. The pool must connect directly, or through a pooler in session mode.
+    ///
+    /// If you have an inbox, [`Inbox::admin`](crate::Inbox::admin) is simpler.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::Unusable`] if tables are missing or outdated, or an inbox could not start on this database.
+    pub async fn open(pool: Pool<Db>, tables: &Tables) -> Result<Self, AdminError> {
+        Self::open_with(pool, tables, false).await
+    }
+
+    /// Opens the inbox tables through a pooler in transaction mode.
+    ///
+    /// See [`behind_transaction_pooler`](crate::InboxBuilder::behind_transaction_pooler) for the required settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`open`](Self::open), and also if there is no such pooler or its settings are wrong.
+    pub async fn open_behind_transaction_pooler(
+        pool: Pool<Db>,
+        tables: &Tables,
+    ) -> Result<Self, AdminError> {
+        Self::open_with(pool, tables, true).await
+    }
+
+    async fn open_with(
+        pool: Pool<Db>,
+        tables: &Tables,
+        behind_pooler: bool,
+    ) -> Result<Self, AdminError> {
+        tables.check()?;
+        let requisites = Requisites {
+            claim_timeout: CLAIM_TIMEOUT,
+            max_handler: Duration::ZERO,
+            behind_pooler,
+        };
+        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let inspection = match Db::inspect(&mut conn.conn, tables, &requisites).await {
+            // The connection does not match the configuration.
+            Err(sqlx::Error::Configuration(problem)) => {
+                let problems = vec![problem.to_string()];
+                return Err(AdminError::Unusable { problems });
+            }
+            inspection => inspection?,
+        };
+        conn.done();
+        let problems = texts(&inspection.findings, Severity::Problem);
+        if !problems.is_empty() {
+            return Err(AdminError::Unusable { problems });
+        }
+        Ok(Self::new(
+            pool,
+            Arc::new(Layout::new(inspection.statements)),
+        ))
+    }
+
+    /// Uses the tables that an inbox has already opened.
+    pub(crate) fn of(cx: &Context<Db>) -> Self {
+        Self::new(cx.pool.clone(), Arc::clone(&cx.layout))
+    }
+
+    fn new(pool: Pool<Db>, layout: Arc<Layout<Db>>) -> Self {
+        let begin = layout.begin_text(&TransactionOptions {
+            isolation: Isolation::ReadCommitted,
+            claim_timeout: CLAIM_TIMEOUT,
+            idle_limit: IDLE_LIMIT,
+        });
+        Self {
+            pool,
+            layout,
+            begin,
+            cached_stats: Arc::default(),
+        }
+    }
+
+    /// Runs the database checks that an inbox with default settings runs at startup. The tables need not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a table name is invalid or a query fails.
+    pub async fn check(
+        pool: &Pool<Db>,
+        tables: &Tables,
+        behind_transaction_pooler: bool,
+    ) -> Result<CheckReport, AdminError> {
+        tables.check()?;
+        let requisites = Requisites {
+            claim_timeout: CLAIM_TIMEOUT,
+            max_handler: Duration::from_secs(30),
+            behind_pooler: behind_transaction_pooler,
+        };
+        let inspection = inspect(pool, tables, &requisites, &Clock::new(Duration::ZERO)).await?;
+        Ok(CheckReport {
+            problems: texts(&inspection.findings, Severity::Problem),
+            warnings: texts(&inspection.findings, Severity::Warning),
+        })
+    }
+
+    /// Returns a handle that lists, replays and discards dead letters.
+    #[must_use]
+    pub fn dead_letters(&self) -> DeadLetters<Db> {
+        DeadLetters {
+            admin: self.clone(),
+        }
+    }
+
+    /// Returns a handle to the messages in the database: waiting, blocked and processed ones.
+    #[must_use]
+    pub fn messages(&self) -> Messages<Db> {
+        Messages {
+            admin: self.clone(),
+        }
+    }
+
+    /// Returns a handle that lists, retries, redirects and discards unsent outbox messages.
+    #[must_use]
+    pub fn outbox(&self) -> Outbox<Db> {
+        Outbox {
+            admin: self.clone(),
+        }
+    }
+
+    /// Returns the time of the database's clock, for [`Filter::as_of`](super::Filter::as_of).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn now(&self) -> Result<SystemTime, AdminError> {
+        self.read(|conn, _| Box::pin(Db::now(conn))).await
+    }
+
+    /// Returns the latest `limit` changes that operators made, newest first.
+    ///
+    /// Entries are kept in `inbox_audit` for 90 days. Those of [`Messages::replay`] are kept until you delete them.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn audit_log(&self, limit: u32) -> Result<Vec<AuditEntry>, AdminError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { AuditRows::<Db>::new(conn, *statements).latest(limit).await })
+        })
+        .await
+    }
+
+    /// Writes an audit entry, runs `work`, and adds the result to the entry. Without the entry, `work` does not run.
+    pub(super) async fn audited<T>(
+        &self,
+        by: &str,
+        action: String,
+        work: impl Future<Output = Result<T, AdminError>>,
+        summary: fn(&T) -> String,
+    ) -> Result<T, AdminError> {
+        check_name(by)?;
+        let (id, action) = (
+            &format!("{:032x}", fastrand::u128(..)),
+            &FailureText::new(action),
+        );
+        let (subject, statements) = ("the audit log", self.statements());
+        self.write(subject, |session, _| {
+            Box::pin(async move {
+                AuditRows::<Db>::new(session.tx(), statements)
+                    .start(id, by, action.as_str())
+                    .await
+            })
+        })
+        .await?;
+        let outcome = work.await;
+        let result = &match &outcome {
+            Ok(value) => FailureText::new(summary(value)),
+            Err(error) => FailureText::of_error(error),
+        };
+        tracing::info!(
+            by,
+            action = action.as_str(),
+            result = result.as_str(),
+            "an admin action finished"
+        );
+        let finishing = self.write(subject, |session, _| {
+            Box::pin(async move {
+                AuditRows::<Db>::new(session.tx(), statements)
+                    .finish(id, result.as_str())
+                    .await
+            })
+        });
+        // The action has happened, so the caller gets its outcome even if that cannot be recorded.
+        if let Err(error) = finishing.await {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "the result of an admin action could not be recorded");
+        }
+        outcome
+    }
+}
+
+fn texts(findings: &[Finding], severity: Severity) -> Vec<String> {
+    let matching = findings
+        .iter()
+        .filter(|finding| finding.severity == severity);
+    matching.map(|finding| finding.text.clone()).collect()
+}
+
+impl<Db: InboxDatabase> Clone for Admin<Db> {
+    fn clone(&self) -> Self {
+        Self {
+            pool: self.pool.clone(),
+            layout: Arc::clone(&self.layout),
+            begin: Arc::clone(&self.begin),
+            cached_stats: Arc::clone(&self.cached_stats),
+        }
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Admin<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,219 @@
+//! The public methods for waiting, blocked and processed messages. Replays are in `replay.rs`.
+
+mod replay;
+
+use super::dead_letters::Force;
+use super::transaction::commit;
+use super::validate::check_filter;
+use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
+use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, WaitingEntry};
+pub use replay::ReplayReport;
+
+/// The filter conditions that select waiting messages.
+const WAITING: &[&str] = &["consumer", "id"];
+
+/// The filter conditions that select processed or dead stored messages.
+pub(super) const STORED: &[&str] = &[
+    "consumer",
+    "message_type",
+    "message_ids",
+    "since",
+    "until",
+    "as_of",
+];
+
+/// Manages the messages in `inbox_messages`. Created by [`Admin::messages`].
+///
+/// - A **waiting** message is parked until its next attempt, or stored and not yet started.
+/// - In stored mode, a message that becomes a dead letter **blocks** its ordering key. It is called the key's *head*.
+/// - In stored mode, a **processed** message is kept for a while, so that you can [replay](Self::replay) it.
+///
+/// Each of these actions unblocks an ordering key:
+///
+/// | action | the head | its dead letter |
+/// |---|---|---|
+/// | [`resume`](Self::resume), or a replay of the dead letter | runs first | is closed |
+/// | [`skip`](Self::skip) | stays dead | stays open |
+/// | [`DeadLetters::discard`](super::DeadLetters::discard) | is deleted | is deleted |
+///
+/// # Examples
+///
+/// ```no_run
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// use inbox_runtime::admin::Filter;
+///
+/// for key in admin.messages().blocked(&Filter::new().consumer("billing")).await?.entries {
+///     println!("{} messages wait for {}", key.waiting, key.ordering_key);
+///     admin.messages().resume(key.head, "ada").await?;
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct Messages<Db: InboxDatabase> {
+    pub(super) admin: Admin<Db>,
+}
+
+impl<Db: InboxDatabase> Messages<Db> {
+    /// Lists waiting messages by consumer and due time. The filter may have `consumer`, `id` and `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn waiting(&self, filter: &Filter) -> Result<Vec<WaitingEntry>, AdminError> {
+        check_filter(filter, "listing waiting messages", &[WAITING, &["limit"]])?;
+        self.admin
+            .read_messages(|rows, _| Box::pin(rows.waiting(filter)))
+            .await
+    }
+
+    /// Counts the messages that [`retry_now`](Self::retry_now) would make due. The filter may have `consumer` and `id`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn count_delayed(&self, filter: &Filter) -> Result<u64, AdminError> {
+        check_filter(filter, "counting delayed messages", &[WAITING])?;
+        self.admin
+            .read_messages(|rows, _| Box::pin(rows.count_delayed(filter)))
+            .await
+    }
+
+    /// Ends the retry delay of waiting messages, and returns their number. The filter may have `consumer` and `id`.
+    ///
+    /// A message that waits for its own `not_before` time keeps waiting.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or a statement fails.
+    pub async fn retry_now(
+        &self,
+        filter: &Filter,
+        by: &str,
+        mut progress: impl FnMut(Progress) + Send,
+    ) -> Result<u64, AdminError> {
+        check_filter(filter, "retrying waiting messages", &[WAITING])?;
+        let work = async {
+            let (total, mut next, mut done) = (self.count_delayed(filter).await?, Some(0), 0);
+            while let Some(after) = next {
+                let writing = self.admin.write("a waiting message", move |session, _| {
+                    Box::pin(async move { session.messages().end_delays(filter, after).await })
+                });
+                let (changed, last) = writing.await?;
+                (next, done) = (last, done + changed as u64);
+                progress(Progress { done, total });
+            }
+            Ok(done)
+        };
+        let action = format!("retry waiting messages now ({filter})");
+        self.admin
+            .audited(by, action, work, |count| format!("{count} due now"))
+            .await
+    }
+
+    /// Returns one page of blocked ordering keys, oldest head first. The filter may have `consumer`, `after` and `limit`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or a query fails.
+    pub async fn blocked(&self, filter: &Filter) -> Result<Page<BlockedKey>, AdminError> {
+        check_filter(
+            filter,
+            "listing blocked ordering keys",
+            &[&["consumer", "after", "limit"]],
+        )?;
+        let keys = self
+            .admin
+            .read_messages(|rows, _| Box::pin(rows.blocked(filter)))
+            .await?;
+        Ok(Page::new(keys, filter.page_size(), |key| key.head))
+    }
+
+    /// [Replays](super::DeadLetters::replay) the dead letter of a blocked key's [`head`](BlockedKey::head).
+    ///
+    /// The waiting messages follow it. If it fails permanently again, the key is blocked again. After
+    /// [`ReplayOutcome::Duplicate`] the key is still blocked, so [`skip`](Self::skip) the head.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NotBlocked`], [`AdminError::NoDeadLetter`], or an error of the replay.
+    pub async fn resume(&self, head: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+        let work = async {
+            let letter = self.blocked_by(head).await?.dead_letter;
+            let letter = letter.ok_or(AdminError::NoDeadLetter { head })?;
+            self.admin
+                .dead_letters()
+                .replay_one(letter.id, by, Force::No)
+                .await
+        };
+        let action = format!("resume the ordering key blocked by message {head}");
+        self.admin
+            .audited(by, action, work, ToString::to_string)
+            .await
+    }
+
+    /// Lets a blocked ordering key continue without its [`head`](BlockedKey::head).
+    ///
+    /// The dead letter stays open. If you replay it later, it runs out of order.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NotBlocked`], so a repeated call never skips a second message, or an error if a statement fails.
+    pub async fn skip(&self, head: i64, by: &str) -> Result<(), AdminError> {
+        let work = async {
+            let (key, subject) = (
+                &self.blocked_by(head).await?,
+                &format!("stored message {head}"),
+            );
+            let skipping = self.admin.with_session(subject, |session, _| {
+                Box::pin(async move {
+                    self.admin.begin(session).await?;
+                    if !session.messages().skip(key).await? {
+                        return Err(AdminError::NotBlocked { head });
+                    }
+                    commit(session, subject).await
+                })
+            });
+            skipping.await
+        };
+        let action = format!("skip message {head}, which blocks its ordering key");
+        self.admin
+            .audited(by, action, work, |()| "skipped".to_owned())
+            .await
+    }
+
+    async fn blocked_by(&self, head: i64) -> Result<BlockedKey, AdminError> {
+        let filter = Filter::new().after(head.saturating_sub(1)).limit(1);
+        let found = self.blocked(&filter).await?.entries.pop();
+        found
+            .filter(|key| key.head == head)
+            .ok_or(AdminError::NotBlocked { head })
+    }
+
+    /// Lists processed stored messages, newest first. The filter may have `limit` and the conditions of a
+    /// [`replay`](Self::replay).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn processed(&self, filter: &Filter) -> Result<Vec<StoredEntry>, AdminError> {
+        check_filter(filter, "listing processed messages", &[STORED, &["limit"]])?;
+        let scan = Scan::new(filter, Ended::Done);
+        self.admin
+            .read_messages(|rows, _| Box::pin(rows.latest(&scan, filter.page_size())))
+            .await
+    }
+
+    /// Counts the messages that a new [`replay`](Self::replay) would queue. A message counts once for each consumer.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn count_processed(&self, filter: &Filter) -> Result<u64, AdminError> {
+        check_filter(filter, "counting processed messages", &[STORED])?;
+        let mut scan = Scan::new(filter, Ended::Done);
+        self.admin
+            .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
+            .await
+    }
+}

@@ -1,0 +1,196 @@
+//! Queues processed messages again, in batches. Each batch advances the position in the replay's audit entry.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Messages, STORED};
+use crate::admin::transaction::commit;
+use crate::admin::validate::{MAX_NAME_BYTES, check_filter, check_name, check_text};
+use crate::admin::{AdminError, Filter, Progress};
+use crate::db::{
+    Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Session,
+};
+
+/// How many messages one transaction queues.
+const BATCH_SIZE: usize = 500;
+
+/// The pause after a full batch, which lets workers write to a SQLite file.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The result of [`Messages::replay`]. Displays as one sentence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayReport {
+    /// The number of messages that this call queued. Zero if the replay had already finished.
+    pub queued: u64,
+    /// The totals of all calls with this replay id.
+    pub record: ReplayRecord,
+}
+
+impl<Db: InboxDatabase> Messages<Db> {
+    /// Deletes the claims of processed stored messages and queues them, so that their handler runs **a second time**.
+    ///
+    /// The filter may have `consumer`, `message_type`, `message_ids`, `since`, `until` and `as_of`. Returns when all
+    /// messages are queued. Under one replay id each message is queued once, however often you call this. Messages that
+    /// were processed after the first call began are excluded.
+    ///
+    /// - **The first effect is not undone.** The handler must overwrite or correct what it wrote. A handler that adds to
+    ///   a balance adds again.
+    /// - **The [`IdempotencyKey`](crate::IdempotencyKey) stays the same.** A service that remembers it does not act
+    ///   again. One that has forgotten it does. To repeat a call on purpose, rename its step.
+    /// - The replayed messages of an ordering key run in their original order, before those that have not started.
+    ///   **A newer message may have run before them**, so a handler that overwrites should compare versions.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ReplayIdUsed`], or an error if an argument is invalid or a statement fails. After an error
+    /// or a crash, call it again with the same id and filter, including the exact times, to queue the rest.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{AdminError, Inbox, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, deployed_at: std::time::SystemTime) -> Result<(), AdminError> {
+    /// use inbox_runtime::admin::{Filter, ReplayRequest};
+    ///
+    /// let filter = Filter::new().consumer("billing").since(deployed_at);
+    /// println!("{}", inbox.dry_run(&filter, |_| {}).await?); // 300 of 300 would succeed
+    ///
+    /// let request = ReplayRequest { id: "ticket-4711", by: "ada", why: "the VAT was wrong" };
+    /// inbox.admin().messages().replay(&filter, request, |progress| println!("{progress}")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn replay(
+        &self,
+        filter: &Filter,
+        request: ReplayRequest<'_>,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<ReplayReport, AdminError> {
+        check_filter(filter, "replaying processed messages", &[STORED])?;
+        check_text("replay id", request.id, MAX_NAME_BYTES)?;
+        check_name(request.by)?;
+        check_text("reason for a replay", request.why, FailureText::MAX_BYTES)?;
+        let reading = self
+            .admin
+            .read_messages(|rows, _| Box::pin(rows.replay_record(request.id)));
+        let Some(record) = reading.await? else {
+            // The first batch creates the replay's record, which is its audit entry.
+            return self.queue_all(filter, request, None, progress).await;
+        };
+        check_same_filter(&record, filter)?;
+        let work = self.queue_all(filter, request, Some(record), progress);
+        let action = format!("continue replay {:?}", request.id);
+        self.admin
+            .audited(request.by, action, work, ToString::to_string)
+            .await
+    }
+
+    async fn queue_all(
+        &self,
+        filter: &Filter,
+        request: ReplayRequest<'_>,
+        mut record: Option<ReplayRecord>,
+        mut progress: impl FnMut(Progress) + Send,
+    ) -> Result<ReplayReport, AdminError> {
+        let (admin, subject) = (&self.admin, &format!("replay {:?}", request.id));
+        let (mut scan, mut total) = (Scan::new(filter, Ended::Done), 0);
+        if let Some(record) = &record {
+            scan.continue_replay(record);
+            total = record.messages;
+        }
+        total += admin
+            .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
+            .await?;
+
+        let (mut queued, mut outdated) = (0, None);
+        loop {
+            if let Some(record) = record.take_if(|record| record.finished_at.is_some()) {
+                let ReplayRequest { id, by, why } = request;
+                tracing::info!(replay = id, by, why, queued, "a replay has finished");
+                return Ok(ReplayReport { queued, record });
+            }
+            // Read before the transaction, so that no lock is held during the search.
+            let batch = admin
+                .read_messages(|rows, _| Box::pin(rows.next_rows(&scan, BATCH_SIZE)))
+                .await?;
+            let queueing = admin.with_session(subject, |session, _| {
+                Box::pin(self.queue_batch(
+                    session,
+                    subject,
+                    filter,
+                    request,
+                    record.as_ref(),
+                    &batch,
+                ))
+            });
+            let Some(report) = queueing.await? else {
+                if outdated.as_ref() == Some(&batch) {
+                    return Err(AdminError::busy(subject, None));
+                }
+                outdated = Some(batch);
+                continue;
+            };
+            queued += report.queued;
+            scan.continue_replay(&report.record);
+            let done = record.insert(report.record).messages;
+            if !batch.is_empty() {
+                progress(Progress { done, total });
+            }
+            if batch.len() == BATCH_SIZE {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Queues the batch that follows the record `seen`. An empty batch finishes the replay.
+    ///
+    /// Returns `None` if the purge or another replay took one of the rows, so the batch must be read again.
+    async fn queue_batch(
+        &self,
+        session: &mut Session<Db>,
+        subject: &str,
+        filter: &Filter,
+        request: ReplayRequest<'_>,
+        seen: Option<&ReplayRecord>,
+        batch: &[RowKey],
+    ) -> Result<Option<ReplayReport>, AdminError> {
+        self.admin.begin(session).await?;
+        let record = session.messages().lock_replay(request, filter).await?;
+        check_same_filter(&record, filter)?;
+        let is_overtaken = record.messages != seen.map_or(0, |seen| seen.messages);
+        if is_overtaken || record.finished_at.is_some() {
+            return Ok(Some(ReplayReport { queued: 0, record }));
+        }
+        // Lock in the same order as workers: claims, then the ordering lock, then rows.
+        for row in batch {
+            session.delete_claim(row.claim_key()).await?;
+        }
+        if !session.messages().requeue_done(batch).await? {
+            return Ok(None);
+        }
+        let record = session.messages().advance_replay(&record, batch).await?;
+        commit(session, subject).await?;
+        let queued = batch.len() as u64;
+        Ok(Some(ReplayReport { queued, record }))
+    }
+}
+
+fn check_same_filter(record: &ReplayRecord, filter: &Filter) -> Result<(), AdminError> {
+    if record.filter == filter.replay_key() {
+        return Ok(());
+    }
+    let record = Box::new(record.clone());
+    Err(AdminError::ReplayIdUsed { record })
+}
+
+impl fmt::Display for ReplayReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (id, queued) = (&self.record.id, self.queued);
+        let plural = if queued == 1 { "" } else { "s" };
+        write!(f, "replay {id:?} queued {queued} message{plural}")?;
+        match self.record.messages.saturating_sub(queued) {
+            0 => Ok(()),
+            before => write!(f, " now, and {before} before"),
+        }
+    }
+}

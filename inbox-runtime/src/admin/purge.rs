@@ -1,0 +1,112 @@
+//! Purges expired rows on request, without a running inbox.
+
+use std::time::{Duration, SystemTime};
+
+use super::{Admin, AdminError, Progress};
+use crate::connection::{ClosedUnlessDone, limited};
+use crate::db::{Expiring, InboxDatabase, SurveyRows};
+use crate::maintenance::Retentions;
+use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
+use crate::model::PurgePolicy;
+use crate::observe::Clock;
+
+/// The number at which counting stops, for each table.
+const MAX_COUNT: u64 = 1_000_000;
+
+/// The result of [`Admin::count_expired`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Expired {
+    /// The number of rows that are older than their retention.
+    pub rows: u64,
+    /// Whether there may be more, because counting stops at 1,000,000 rows for each table.
+    pub is_capped: bool,
+    /// How long claims are kept, if an inbox has recorded that.
+    pub claim_retention: Option<Duration>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Counts the rows that a [`purge`](Self::purge) would examine.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NoRetention`], or an error if a query fails.
+    pub async fn count_expired(&self) -> Result<Expired, AdminError> {
+        let mut expired = Expired::default();
+        for (rows, retention, cutoff) in self.cutoffs().await? {
+            let counting = self.read(|conn, statements| {
+                Box::pin(async move {
+                    SurveyRows::<Db>::new(conn, *statements)
+                        .expired(rows, cutoff, MAX_COUNT)
+                        .await
+                })
+            });
+            let count = counting.await?;
+            expired.rows += count;
+            expired.is_capped |= count == MAX_COUNT;
+            if rows == Expiring::Claims {
+                expired.claim_retention = Some(retention);
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Deletes the rows that are older than their retention, and returns their number.
+    ///
+    /// Uses the longest retention that any inbox has recorded, because a shorter one would let redeliveries run twice.
+    /// Rows that an open dead letter or a waiting message needs are kept.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NoRetention`], or an error if a statement fails.
+    pub async fn purge(
+        &self,
+        by: &str,
+        mut progress: impl FnMut(Progress) + Send,
+    ) -> Result<u64, AdminError> {
+        let work = async {
+            let (policy, total, mut removed) =
+                (PurgePolicy::default(), self.count_expired().await?.rows, 0);
+            for (rows, _, cutoff) in self.cutoffs().await? {
+                let mut sweep = Sweep::new(rows, policy);
+                loop {
+                    let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
+                    let batch = sweep.batch(cutoff);
+                    let purged = limited(
+                        BATCH_LIMIT,
+                        "the purge",
+                        self.layout.purge(&mut conn.conn, &batch),
+                    )
+                    .await?;
+                    conn.done();
+                    // If an inbox is purging, wait and try again.
+                    if matches!(sweep.note(purged), Swept::Wholly) {
+                        break;
+                    }
+                    let done = removed + sweep.removed;
+                    progress(Progress { done, total });
+                    tokio::time::sleep(policy.pause).await;
+                }
+                removed += sweep.removed;
+            }
+            Ok(removed)
+        };
+        let action = "purge expired rows".to_owned();
+        self.audited(by, action, work, |count| format!("{count} deleted"))
+            .await
+    }
+
+    /// Returns the retention of each kind of row, and its cutoff by the earlier of the database's and the local clock.
+    async fn cutoffs(&self) -> Result<Vec<(Expiring, Duration, SystemTime)>, AdminError> {
+        let retentions = Retentions::longest(self.reports(u32::MAX).await?);
+        if retentions.0.is_empty() {
+            return Err(AdminError::NoRetention);
+        }
+        let clock = Clock::new(Duration::ZERO);
+        clock.note(self.now().await?);
+        let all = retentions.0.into_iter();
+        Ok(all
+            .map(|(rows, time)| (rows, time, clock.cutoff(time)))
+            .collect())
+    }
+}

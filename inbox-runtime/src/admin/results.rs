@@ -1,0 +1,60 @@
+//! Result types that several `Admin` methods share.
+
+use std::fmt;
+
+use super::AdminError;
+
+/// One page of a list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page<T> {
+    /// The entries.
+    pub entries: Vec<T>,
+    /// The value to pass to [`Filter::after`](super::Filter::after) for the next page. `None` on the last page.
+    pub next: Option<i64>,
+}
+
+impl<T> Page<T> {
+    /// Takes up to `size + 1` entries. The extra one only shows that there is another page.
+    pub(super) fn new(mut entries: Vec<T>, size: u32, id: fn(&T) -> i64) -> Self {
+        let has_more = entries.len() > size as usize;
+        entries.truncate(size as usize);
+        let next = entries.last().filter(|_| has_more).map(id);
+        Self { entries, next }
+    }
+}
+
+/// The progress of a bulk action or a dry run. Displays as "500 of 2000".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The number of entries handled so far.
+    pub done: u64,
+    /// The number of entries selected at the start. The final number can differ, because inboxes keep running.
+    pub total: u64,
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.done, self.total)
+    }
+}
+
+/// The result of replaying or discarding many dead letters.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct BulkReport {
+    /// The number of dead letters that were queued or deleted.
+    pub changed: u64,
+    /// The number of dead letters whose message was already queued or processed.
+    pub skipped: u64,
+    /// The id and the error of each dead letter that could not be changed.
+    pub errors: Vec<(i64, AdminError)>,
+}
+
+impl fmt::Display for BulkReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (changed, skipped, failed) = (self.changed, self.skipped, self.errors.len());
+        write!(f, "{changed} changed, {skipped} skipped, {failed} failed")
+    }
+}

@@ -1,0 +1,322 @@
+//! The status of all processes, built from their reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use super::{Admin, AdminError};
+use crate::db::{Filed, InboxDatabase, Report, ReportRows, SurveyRows, Unfinished};
+use crate::maintenance::reporter::measure;
+use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
+use crate::model::list;
+
+/// How many minutes of history a status has.
+const MINUTES: usize = 60;
+
+/// How long a process is listed after its last report, and how long table statistics are reused.
+const MAX_AGE: Duration = Duration::from_mins(10);
+
+/// The lags that raise an alert.
+const MAX_OUTBOX_LAG: Duration = Duration::from_mins(1);
+const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
+
+/// The state of every inbox that uses these tables. Returned by [`Admin::status`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Status {
+    /// The problems that need an operator's attention, one sentence each.
+    pub alerts: Vec<String>,
+    /// Observations that may indicate a wrong type, source or queue name.
+    pub hints: Vec<String>,
+    /// The current number of dead letters, waiting messages and unsent messages.
+    pub unfinished: Unfinished,
+    /// The consumers that reported in the last hour. Messages without a handler are counted under an empty name.
+    pub consumers: BTreeMap<String, ConsumerStatus>,
+    /// The processes that reported in the last ten minutes, running ones first.
+    pub processes: Vec<ProcessStatus>,
+    /// Table statistics, which may be up to ten minutes old.
+    pub tables: Vec<TableStats>,
+}
+
+/// The activity of one consumer across all processes.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ConsumerStatus {
+    /// The number of running processes that have this consumer.
+    pub processes: u64,
+    /// The number of messages currently processed per second.
+    pub per_second: f64,
+    /// The counts for each of the last 60 minutes. The last one is the current minute.
+    pub minutes: [MessageCounts; MINUTES],
+    /// Whether the running processes have had no message. Messages from before a deploy do not count.
+    is_idle: bool,
+}
+
+impl ConsumerStatus {
+    /// Returns the sum of [`minutes`](Self::minutes).
+    #[must_use]
+    pub fn last_hour(&self) -> MessageCounts {
+        let mut sum = MessageCounts::default();
+        self.minutes.iter().for_each(|minute| sum.add(*minute));
+        sum
+    }
+}
+
+/// The latest report of one process.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ProcessStatus {
+    /// The host name, the process id and a random suffix.
+    pub name: String,
+    /// Whether the process is running.
+    pub state: ProcessState,
+    /// When it last reported, by the database's clock.
+    pub reported_at: SystemTime,
+    /// Its sources, and whether each one was up.
+    pub sources: BTreeMap<String, bool>,
+    /// Its consumers.
+    pub consumers: Vec<String>,
+    /// Whether it runs an outbox relay.
+    pub has_relay: bool,
+    /// Its [`Health::alerts`](crate::monitor::Health::alerts).
+    pub alerts: Vec<String>,
+}
+
+/// Whether a process is running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProcessState {
+    /// Its reports arrive on time.
+    Running,
+    /// It shut down.
+    Stopped,
+    /// Its reports ended without a shutdown. It was killed, hangs, or cannot reach the database.
+    Silent,
+}
+
+/// The size of one table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableStats {
+    /// The table's name, without its schema.
+    pub name: String,
+    /// The number of rows. Above 100,000 this is the database's estimate.
+    pub rows: u64,
+    /// The size in bytes, including indexes.
+    pub bytes: u64,
+    /// The age of the oldest row that is kept only because of its retention.
+    pub oldest: Option<Duration>,
+    /// The longest retention that an inbox has recorded for this table.
+    pub retention: Option<Duration>,
+    /// How long the oldest row has been due for the purge. `None` if the retention is unknown.
+    pub purge_lag: Option<Duration>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Returns what is running, what is waiting and what needs attention, across all processes.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    pub async fn status(&self) -> Result<Status, AdminError> {
+        let now = self.now().await?;
+        let counting = self.read(|conn, statements| {
+            Box::pin(async move { SurveyRows::<Db>::new(conn, *statements).unfinished().await })
+        });
+        let mut status = Status {
+            alerts: Vec::new(),
+            hints: Vec::new(),
+            unfinished: counting.await?,
+            consumers: BTreeMap::new(),
+            processes: Vec::new(),
+            tables: self.recent_table_stats(now).await?,
+        };
+        status.add_reports(self.reports(u32::MAX).await?, now);
+        status.alerts = status.find_alerts();
+        status.hints = status.find_hints();
+        Ok(status)
+    }
+
+    /// Measures the tables now.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    pub async fn table_stats(&self) -> Result<Vec<TableStats>, AdminError> {
+        let report = self
+            .read(|conn, statements| Box::pin(measure::<Db>(conn, *statements)))
+            .await?;
+        Ok(table_stats(&report))
+    }
+
+    /// Reuses earlier statistics, because they are expensive and change slowly.
+    async fn recent_table_stats(&self, now: SystemTime) -> Result<Vec<TableStats>, AdminError> {
+        if let Some(latest) = self.reports::<TablesReport>(1).await?.pop()
+            && now.duration_since(latest.written_at).unwrap_or_default() < MAX_AGE
+        {
+            return Ok(table_stats(&latest.report));
+        }
+        Ok(match &mut *self.cached_stats.lock().await {
+            Some((measured_at, stats)) if measured_at.elapsed() < MAX_AGE => stats.clone(),
+            cache => cache
+                .insert((Instant::now(), self.table_stats().await?))
+                .1
+                .clone(),
+        })
+    }
+
+    /// Returns the latest reports of one kind, newest first.
+    pub(super) async fn reports<R: Report + Send>(
+        &self,
+        limit: u32,
+    ) -> Result<Vec<Filed<R>>, AdminError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).all(limit).await })
+        })
+        .await
+    }
+}
+
+fn table_stats(report: &TablesReport) -> Vec<TableStats> {
+    let stats = report.tables.iter().map(|table| TableStats {
+        name: table.name.clone(),
+        rows: table.rows,
+        bytes: table.bytes,
+        oldest: table.oldest,
+        retention: report.retentions.for_table(table),
+        purge_lag: report.retentions.purge_lag(table),
+    });
+    stats.collect()
+}
+
+impl Status {
+    /// Adds up `reports`, which must be sorted newest first.
+    fn add_reports(&mut self, reports: Vec<Filed<ProcessReport>>, now: SystemTime) {
+        let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
+        let mut states = BTreeMap::new();
+        for Filed { report, written_at } in reports {
+            let ago = usize::try_from(this_minute.saturating_sub(report.minute));
+            let Some(minute) = ago.ok().and_then(|ago| (MINUTES - 1).checked_sub(ago)) else {
+                continue;
+            };
+            let age = now.duration_since(written_at).unwrap_or_default();
+            let is_latest = !states.contains_key(&report.process);
+            let state = *states
+                .entry(report.process.clone())
+                .or_insert(match report.next_in {
+                    None => ProcessState::Stopped,
+                    Some(next) if age > next.saturating_mul(3).max(Duration::from_secs(30)) => {
+                        ProcessState::Silent
+                    }
+                    Some(_) => ProcessState::Running,
+                });
+            let is_running = state == ProcessState::Running;
+            for (name, counts) in &report.consumers {
+                let consumer = self
+                    .consumers
+                    .entry(name.clone())
+                    .or_insert(ConsumerStatus {
+                        processes: 0,
+                        per_second: 0.0,
+                        minutes: [MessageCounts::default(); MINUTES],
+                        is_idle: true,
+                    });
+                consumer.is_idle &= *counts == MessageCounts::default() || !is_running;
+                consumer.minutes[minute].add(*counts);
+                if is_latest && is_running {
+                    consumer.processes += 1;
+                    consumer.per_second += report.rates.get(name).unwrap_or(&0.0);
+                }
+            }
+            if is_latest && (is_running || age < MAX_AGE) {
+                self.processes.push(ProcessStatus {
+                    name: report.process,
+                    state,
+                    reported_at: written_at,
+                    sources: report.sources,
+                    consumers: report
+                        .consumers
+                        .into_keys()
+                        .filter(|name| !name.is_empty())
+                        .collect(),
+                    has_relay: report.has_relay,
+                    alerts: report.alerts,
+                });
+            }
+        }
+        self.processes
+            .sort_by_key(|process| (process.state != ProcessState::Running, process.name.clone()));
+        self.consumers
+            .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
+    }
+
+    fn running(&self) -> impl Iterator<Item = &ProcessStatus> {
+        self.processes
+            .iter()
+            .filter(|process| process.state == ProcessState::Running)
+    }
+
+    /// Returns the names of the consumers that meet a condition.
+    fn consumers_where(&self, condition: fn(&ConsumerStatus) -> bool) -> BTreeSet<&str> {
+        let matching = self
+            .consumers
+            .iter()
+            .filter(|(name, consumer)| !name.is_empty() && condition(consumer));
+        matching.map(|(name, _)| name.as_str()).collect()
+    }
+
+    fn find_hints(&self) -> Vec<String> {
+        let idle = self.consumers_where(|consumer| consumer.processes > 0 && consumer.is_idle);
+        // An alert, such as a source that is down, already explains an idle consumer.
+        if idle.is_empty() || self.running().any(|process| !process.alerts.is_empty()) {
+            return Vec::new();
+        }
+        vec![format!(
+            "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
+            list(idle.into_iter())
+        )]
+    }
+
+    fn find_alerts(&self) -> Vec<String> {
+        let mut alerts = Vec::new();
+        for process in self.running() {
+            alerts.extend(
+                process
+                    .alerts
+                    .iter()
+                    .map(|alert| format!("{}: {alert}", process.name)),
+            );
+        }
+        for name in self.consumers_where(|consumer| consumer.processes == 0) {
+            alerts.push(format!(
+                "no process runs the consumer `{name}` anymore; if that is intended, this alert ends after an hour"
+            ));
+        }
+        let mut alert_if =
+            |condition: bool, text: &str| alerts.extend(condition.then(|| text.to_owned()));
+        let unfinished = &self.unfinished;
+        alert_if(
+            self.running().next().is_none(),
+            "no inbox is running on these tables, or it started less than 5 seconds ago",
+        );
+        alert_if(
+            unfinished.dead_letters > 0,
+            "dead letters wait for a decision",
+        );
+        alert_if(
+            unfinished.blocked_keys > 0,
+            "ordering keys are blocked by dead letters",
+        );
+        alert_if(unfinished.outbox.dead > 0, "the outbox has dead letters");
+        alert_if(
+            unfinished.outbox.lag > MAX_OUTBOX_LAG,
+            "the outbox is behind: check that a relay runs, its broker is up and the destinations exist (see `inbox outbox redirect`)",
+        );
+        alert_if(
+            self.tables
+                .iter()
+                .any(|table| table.purge_lag > Some(MAX_PURGE_LAG)),
+            "the purge is more than an hour behind, so the tables grow",
+        );
+        alerts
+    }
+}

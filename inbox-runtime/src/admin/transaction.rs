@@ -1,0 +1,123 @@
+//! How `Admin` uses connections: reads, and transactions that are retried after a conflict.
+//!
+//! The callbacks take an unused second parameter. Its type tells the compiler that everything they borrow outlives the
+//! future that they return.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use inbox_core::__private::ErrorClass;
+
+use super::{Admin, AdminError};
+use crate::connection::{STATEMENT_LIMIT, limited, read, release, reuse_or_open, rolled_back};
+use crate::db::{InboxDatabase, Session, StoredRows};
+
+/// How long a COMMIT may take before its outcome counts as unknown.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a transaction is tried if it conflicts with another one.
+const MAX_TRIES: usize = 3;
+
+impl<Db: InboxDatabase> Admin<Db> {
+    pub(super) fn statements(&self) -> &Db::Statements {
+        self.layout.statements()
+    }
+
+    /// Runs queries that change nothing.
+    pub(super) async fn read<'a, T>(
+        &'a self,
+        queries: impl for<'c> FnOnce(
+            &'c mut Db::Connection,
+            &'c &'a Db::Statements,
+        ) -> BoxFuture<'c, sqlx::Result<T>>,
+    ) -> Result<T, AdminError> {
+        Ok(read(&self.pool, self.statements(), queries).await?)
+    }
+
+    /// Runs queries on the table of stored messages.
+    pub(super) async fn read_messages<'a, T>(
+        &'a self,
+        queries: impl for<'c> FnOnce(
+            &'c mut StoredRows<'c, Db>,
+            &'c &'a (),
+        ) -> BoxFuture<'c, sqlx::Result<T>>
+        + Send
+        + 'a,
+    ) -> Result<T, AdminError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { queries(&mut StoredRows::new(conn, *statements), &&()).await })
+        })
+        .await
+    }
+
+    /// Runs `statements` between BEGIN and COMMIT. `subject` names their target in errors.
+    pub(super) async fn write<'a, T: Send>(
+        &'a self,
+        subject: &'a str,
+        statements: impl for<'s> Fn(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, sqlx::Result<T>>
+        + Sync
+        + 'a,
+    ) -> Result<T, AdminError> {
+        let statements = &statements;
+        self.with_session(subject, |session, _| {
+            Box::pin(async move {
+                self.begin(session).await?;
+                let result =
+                    limited(STATEMENT_LIMIT, "the change", statements(session, &&())).await?;
+                commit(session, subject).await?;
+                Ok(result)
+            })
+        })
+        .await
+    }
+
+    /// Runs a `transaction` that begins and commits itself, and rolls back whatever it leaves open.
+    pub(super) async fn with_session<'a, T>(
+        &'a self,
+        subject: &str,
+        transaction: impl for<'s> Fn(
+            &'s mut Session<Db>,
+            &'s &'a (),
+        ) -> BoxFuture<'s, Result<T, AdminError>>,
+    ) -> Result<T, AdminError> {
+        let (mut kept, mut tries) = (None, 0);
+        let result = loop {
+            let mut session = reuse_or_open(&mut kept, &self.pool, &self.layout).await?;
+            let result = transaction(&mut session, &&()).await;
+            kept = rolled_back(session).await;
+            let source = match result {
+                Err(AdminError::Database(error))
+                    if Db::classify(&error) == ErrorClass::Transient =>
+                {
+                    Some(error)
+                }
+                Err(AdminError::Busy { source, .. }) => source,
+                result => break result,
+            };
+            tries += 1;
+            if tries == MAX_TRIES {
+                break Err(AdminError::busy(subject, source));
+            }
+        };
+        release(kept).await;
+        result
+    }
+
+    pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
+        limited(STATEMENT_LIMIT, "BEGIN", session.begin(&self.begin)).await
+    }
+}
+
+pub(super) async fn commit<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    subject: &str,
+) -> Result<(), AdminError> {
+    let result = limited(COMMIT_TIMEOUT, "COMMIT", session.commit()).await;
+    result.map_err(|source| match Db::is_known_rollback(&source) {
+        true => source.into(),
+        false => AdminError::CommitInDoubt {
+            subject: subject.to_owned(),
+            source,
+        },
+    })
+}

@@ -1,0 +1,49 @@
+//! Checks the arguments of `Admin` methods.
+
+use super::{AdminError, Filter};
+
+/// The maximum length of a name, in bytes.
+pub(super) const MAX_NAME_BYTES: usize = 255;
+
+/// Rejects a filter with a condition that is not in any of the `supported` lists.
+pub(super) fn check_filter(
+    filter: &Filter,
+    operation: &'static str,
+    supported: &[&[&str]],
+) -> Result<(), AdminError> {
+    let mut names = filter.conditions().map(|(name, _)| name);
+    match names.find(|name| !supported.iter().any(|list| list.contains(name))) {
+        Some(condition) => Err(AdminError::UnsupportedFilter {
+            condition,
+            operation,
+        }),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn check_name(by: &str) -> Result<(), AdminError> {
+    check_text("operator name", by, MAX_NAME_BYTES)
+}
+
+/// Rejects a text that is blank or cannot be stored unchanged.
+pub(super) fn check_text(
+    what: &'static str,
+    text: &str,
+    max_bytes: usize,
+) -> Result<(), AdminError> {
+    let problem = if text.trim().is_empty() {
+        "it is blank".to_owned()
+    } else if text.len() > max_bytes {
+        format!("it is longer than {max_bytes} bytes")
+    } else if text.contains('\0') {
+        "it contains the character U+0000".to_owned()
+    } else {
+        return Ok(());
+    };
+    let text = text.to_owned();
+    Err(AdminError::InvalidText {
+        what,
+        text,
+        problem,
+    })
+}

@@ -1,0 +1,131 @@
+//! The output: tables for people, or one JSON object for programs. Nothing from a message reaches it unescaped.
+
+use std::io::{IsTerminal as _, Write as _, stderr, stdin, stdout};
+
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Width, presets};
+use serde_json::{Map, Value};
+
+use crate::console::format::{line, lines, needs_escape};
+use crate::console::table::{Cell, Table};
+
+/// A column up to so wide is not wrapped.
+const NARROW: u16 = 24;
+
+pub(super) struct Output {
+    /// Gathers what is printed at the end; `None` for people.
+    json: Option<Map<String, Value>>,
+}
+
+impl Output {
+    pub(super) fn new(is_json: bool) -> Self {
+        Self {
+            json: is_json.then(Map::new),
+        }
+    }
+
+    /// For people only.
+    pub(super) fn print(&self, text: &str) {
+        if self.json.is_none() {
+            write(format!("{}\n", lines(text)).as_bytes());
+        }
+    }
+
+    /// For programs only.
+    pub(super) fn value(&mut self, key: &str, value: impl Into<Value>) {
+        if let Some(json) = &mut self.json {
+            json.insert(key.to_owned(), value.into());
+        }
+    }
+
+    pub(super) fn list(&mut self, key: &str, table: &Table) {
+        self.value(
+            key,
+            Vec::from_iter(table.rows.iter().map(|row| object(table, row))),
+        );
+        let mut grid = grid();
+        grid.set_header(table.columns.iter().map(|column| column.to_uppercase()));
+        grid.add_rows(table.rows.iter().map(|row| row.iter().map(Cell::brief)));
+        let widths = grid.column_max_content_widths();
+        for (number, column) in grid.column_iter_mut().enumerate() {
+            if table.is_numeric(number) {
+                column.set_cell_alignment(CellAlignment::Right);
+            }
+            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(
+                widths[number].min(NARROW) + 2,
+            )));
+        }
+        match table.rows.is_empty() {
+            true => self.print(&format!("{}\n {}\n", table.title, table.when_empty)),
+            false => self.print(&format!("{}\n{}\n", table.title, grid.trim_fmt())),
+        }
+    }
+
+    /// A table of one row, with a line for each column.
+    pub(super) fn record(&mut self, key: &str, table: &Table) {
+        for row in &table.rows {
+            self.value(key, object(table, row));
+            let mut grid = grid();
+            grid.add_rows(
+                table
+                    .columns
+                    .iter()
+                    .zip(row)
+                    .map(|(column, cell)| [(*column).to_owned(), cell.shown()]),
+            );
+            self.print(&format!("{}\n{}\n", table.title, grid.trim_fmt()));
+        }
+    }
+
+    pub(super) fn finish(self) {
+        let Some(json) = self.json else { return };
+        // serde_json leaves DEL, C1 and the marks of direction as they are. They can only be in strings.
+        let escaped = |character: char| match needs_escape(character) && character != '\n' {
+            true => format!("\\u{:04x}", u32::from(character)),
+            false => character.to_string(),
+        };
+        write(
+            String::from_iter(format!("{:#}\n", Value::Object(json)).chars().map(escaped))
+                .as_bytes(),
+        );
+    }
+}
+
+fn grid() -> comfy_table::Table {
+    let mut grid = comfy_table::Table::new();
+    grid.load_style(presets::NOTHING);
+    if let Some((_, width)) = console::Term::stdout().size_checked() {
+        grid.set_width(width)
+            .set_content_arrangement(ContentArrangement::Dynamic);
+    }
+    grid
+}
+
+fn object(table: &Table, row: &[Cell]) -> Value {
+    let keys = table.columns.iter().map(|column| column.replace(' ', "_"));
+    keys.zip(row.iter().map(Cell::exact)).collect()
+}
+
+/// A reader that has gone (`| head`) is no error.
+pub(super) fn write(bytes: &[u8]) {
+    let _ = stdout().write_all(bytes).and_then(|()| stdout().flush());
+}
+
+pub(super) fn print_error(text: &str) {
+    let _ = writeln!(stderr(), "{}", line(text));
+}
+
+/// Asks the person at the terminal. A script has to say `--yes`.
+pub(super) fn confirm(what: &str) -> bool {
+    if !stdin().is_terminal() {
+        print_error(&format!("This would {what}. Nothing was done: add --yes."));
+        return false;
+    }
+    let _ = write!(stderr(), "This will {}. Go on? [y/N] ", line(what));
+    let mut answer = String::new();
+    let confirm = stdin().read_line(&mut answer).is_ok()
+        && matches!(&*answer.trim().to_lowercase(), "y" | "yes");
+    if !confirm {
+        print_error("Nothing was done.");
+    }
+    confirm
+}

@@ -1,0 +1,411 @@
+//! Runs each command. `Ok(false)` means that something needs attention, failed or was not confirmed.
+
+use std::io::IsTerminal as _;
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::time::Duration;
+
+use inbox_core::{BoxError, Envelope};
+use indicatif::{ProgressBar, ProgressStyle};
+use sqlx::pool::PoolOptions;
+use sqlx::{Connection as _, Pool};
+use tokio::net::TcpListener;
+
+use super::arguments::{Blocked, CliCommand, DeadLetters, Options, Outbox, Stored, Waiting};
+use super::output::{Output, confirm, print_error, write};
+use crate::admin::{Admin, DeadLetterState, Filter, Progress};
+use crate::console::action::Action;
+use crate::console::dashboard::Dashboard;
+use crate::console::{format, tables};
+use crate::db::{InboxDatabase, migrations};
+use crate::maintenance::migrate_tables;
+use crate::signal::shutdown_signal;
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(15);
+
+/// How many errors of a bulk action are printed.
+const MAX_ERRORS_SHOWN: usize = 10;
+
+type CommandResult = Result<bool, BoxError>;
+
+pub(super) async fn run<Db: InboxDatabase>(
+    command: CliCommand,
+    options: &Options,
+) -> CommandResult {
+    let (mut output, tables) = (Output::new(options.json), options.tables());
+    tables.check()?;
+    let is_ok = match command {
+        CliCommand::Migrate { print: true, after } => {
+            let all = (1..)
+                .zip(migrations::<Db>(Db::MIGRATIONS, &tables))
+                .skip(after);
+            let sql = String::from_iter(
+                all.map(|(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n")),
+            );
+            output.print(sql.trim_end());
+            output.value("sql", sql);
+            true
+        }
+        CliCommand::Migrate { .. } => {
+            let pool = connect::<Db>(options).await?;
+            migrate_tables(&pool, &tables).await?;
+            output.print(&format!(
+                "The tables are up to date, at migration {}.",
+                Db::MIGRATIONS.len()
+            ));
+            output.value("migration", Db::MIGRATIONS.len());
+            true
+        }
+        CliCommand::Check => check::<Db>(&mut output, options).await?,
+        command => {
+            let pool = connect::<Db>(options).await?;
+            let admin = match options.behind_pooler {
+                true => Admin::open_behind_transaction_pooler(pool, &tables).await?,
+                false => Admin::open(pool, &tables).await?,
+            };
+            let output = &mut output;
+            Run {
+                admin,
+                options,
+                output,
+            }
+            .command(command)
+            .await?
+        }
+    };
+    output.finish();
+    Ok(is_ok)
+}
+
+async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxError> {
+    let mut url = options.database_url.clone().unwrap_or_default();
+    if options.behind_pooler {
+        url += if url.contains('?') { "&" } else { "?" };
+        url += "statement-cache-capacity=0";
+    }
+    // A pool would keep trying, and then say only that its time is up.
+    let connecting = tokio::time::timeout(CONNECT_LIMIT, Db::Connection::connect(&url)).await;
+    let connected =
+        connecting.map_err(|_| format!("the database did not answer within {CONNECT_LIMIT:?}"))?;
+    connected
+        .map_err(|error| format!("the database cannot be reached: {error}"))?
+        .close()
+        .await?;
+    Ok(PoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(CONNECT_LIMIT)
+        .connect_lazy(&url)?)
+}
+
+async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> CommandResult {
+    let report = Admin::<Db>::check(
+        &connect(options).await?,
+        &options.tables(),
+        options.behind_pooler,
+    )
+    .await?;
+    let can_start = report.problems.is_empty();
+    for (word, texts) in [("problem", report.problems), ("warning", report.warnings)] {
+        for text in &texts {
+            output.print(&format!("{word}: {text}"));
+        }
+        output.value(&format!("{word}s"), texts);
+    }
+    output.print(match can_start {
+        true => "An inbox can start on this database.",
+        false => {
+            "No inbox can start on this database. `inbox migrate` makes tables that are missing."
+        }
+    });
+    Ok(can_start)
+}
+
+struct Run<'a, Db: InboxDatabase> {
+    admin: Admin<Db>,
+    options: &'a Options,
+    output: &'a mut Output,
+}
+
+impl<Db: InboxDatabase> Run<'_, Db> {
+    async fn command(mut self, command: CliCommand) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let action = match command {
+            CliCommand::Status => return self.status().await,
+            CliCommand::Dashboard {
+                port,
+                allow_changes,
+            } => return self.dashboard(port, allow_changes).await,
+            CliCommand::DeadLetters(DeadLetters::Show { id, raw }) => {
+                return self.show(id, raw).await;
+            }
+            CliCommand::DeadLetters(DeadLetters::List {
+                filter,
+                replayed,
+                after,
+                limit,
+            }) => {
+                let mut filter = after.into_iter().fold(filter.build(), Filter::after);
+                if replayed {
+                    filter = filter.state(DeadLetterState::Replayed);
+                }
+                let page = admin
+                    .dead_letters()
+                    .list(&filter.limit(limit.limit))
+                    .await?;
+                output.list("dead_letters", &tables::dead_letters(&page.entries));
+                output.value("next", page.next);
+                if let Some(next) = page.next {
+                    output.print(&format!("There are more: add --after {next}."));
+                }
+                if let Some(first) = page.entries.first() {
+                    output.print(&format!(
+                        "Read one with `inbox dead-letters show {}`.",
+                        first.id
+                    ));
+                }
+                return Ok(true);
+            }
+            CliCommand::Waiting(Waiting::List { filter, limit }) => {
+                let filter = filter.build().limit(limit.limit);
+                let waiting = admin.messages().waiting(&filter).await?;
+                output.list("waiting", &tables::waiting(&waiting));
+                if !waiting.is_empty() {
+                    output.print("End a delay with `inbox waiting retry ID`, or all with `--all`.");
+                }
+                return Ok(true);
+            }
+            CliCommand::Blocked(Blocked::List { filter, limit }) => {
+                let filter = filter.build().limit(limit.limit);
+                let blocked = admin.messages().blocked(&filter).await?.entries;
+                output.list("blocked", &tables::blocked(&blocked));
+                if !blocked.is_empty() {
+                    output.print("Continue with `inbox blocked resume HEAD`, or without the head with `skip`.");
+                }
+                return Ok(true);
+            }
+            CliCommand::Stored(Stored::List { filter, limit }) => {
+                let filter = filter.build().limit(limit.limit);
+                let processed = admin.messages().processed(&filter).await?;
+                output.list("stored", &tables::stored(&processed));
+                return Ok(true);
+            }
+            CliCommand::Outbox(Outbox::List { state: only, limit }) => {
+                let (filter, mut unsent) = (Filter::new().limit(limit.limit), Vec::new());
+                for (name, state) in tables::OUTBOX_STATES {
+                    if only.as_ref().is_none_or(|only| only == name) {
+                        let page = admin.outbox().list(state, &filter).await?;
+                        unsent.extend(page.entries.into_iter().map(|entry| (name, entry)));
+                    }
+                }
+                output.list("outbox", &tables::outbox(&unsent));
+                return Ok(true);
+            }
+            CliCommand::Size => {
+                let stats = admin.table_stats().await?;
+                output.list("tables", &tables::table_stats(&stats));
+                output.print("Growth is the average since a table's oldest row, once that is ten minutes old.");
+                if stats.iter().all(|table| table.retention.is_none()) {
+                    output.print(
+                        "No inbox has stored its retention here, so no steady state is known.",
+                    );
+                }
+                return Ok(true);
+            }
+            CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.id {
+                Some(id) if force => Action::ForceReplay(id),
+                Some(id) => Action::Replay(id),
+                None => Action::ReplayAll(target.filter.build()),
+            },
+            CliCommand::DeadLetters(DeadLetters::Discard(target)) => match target.id {
+                Some(id) => Action::Discard(id),
+                None => Action::DiscardAll(target.filter.build()),
+            },
+            CliCommand::Waiting(Waiting::Retry { target, filter }) => {
+                Action::retry_now(filter.build(), target.id)
+            }
+            CliCommand::Blocked(Blocked::Resume { head }) => Action::Resume(head),
+            CliCommand::Blocked(Blocked::Skip { head }) => Action::Skip(head),
+            CliCommand::Stored(Stored::Replay {
+                filter,
+                replay_id,
+                why,
+            }) => Action::ReplayProcessed {
+                filter: filter.build(),
+                id: replay_id,
+                why,
+            },
+            CliCommand::Outbox(Outbox::Retry(target)) => target
+                .id
+                .map_or(Action::RetryAllOutbox, Action::RetryOutbox),
+            CliCommand::Outbox(Outbox::Redirect { from, to }) => {
+                Action::RedirectOutbox { from, to }
+            }
+            CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
+            CliCommand::Purge => Action::Purge,
+            // These need no tables, and were handled earlier.
+            CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {
+                return Ok(true);
+            }
+        };
+        self.perform(action).await
+    }
+
+    async fn status(&mut self) -> CommandResult {
+        let (status, output) = (self.admin.status().await?, &mut *self.output);
+        let (alerts, unfinished) = (&status.alerts, &status.unfinished);
+        output.print(if alerts.is_empty() {
+            "Nothing needs attention."
+        } else {
+            "Needs attention"
+        });
+        alerts
+            .iter()
+            .for_each(|alert| output.print(&format!(" - {}", format::line(alert))));
+        for hint in &status.hints {
+            output.print(&format::line(hint));
+        }
+        output.print("");
+        output.record("unfinished", &tables::unfinished(unfinished));
+        output.list("consumers", &tables::consumers(&status));
+        output.list("processes", &tables::processes(&status));
+        output.list(
+            "audit_log",
+            &tables::audit_log(&self.admin.audit_log(10).await?),
+        );
+        for (count, command) in [
+            (unfinished.dead_letters, "dead-letters"),
+            (unfinished.waiting, "waiting"),
+            (unfinished.blocked_keys, "blocked"),
+            (unfinished.outbox.dead + unfinished.outbox.waiting, "outbox"),
+        ] {
+            if count > 0 {
+                output.print(&format!("For details, run `inbox {command} list`."));
+            }
+        }
+        output.value("alerts", alerts.as_slice());
+        Ok(alerts.is_empty())
+    }
+
+    async fn show(&mut self, id: i64, is_raw: bool) -> CommandResult {
+        let (letter, output) = (self.admin.dead_letters().get(id).await?, &mut *self.output);
+        if is_raw {
+            if std::io::stdout().is_terminal() {
+                return Err(
+                    "--raw could send control codes to the terminal; send it into a file or a pipe"
+                        .into(),
+                );
+            }
+            write(&letter.payload);
+            return Ok(true);
+        }
+        let envelope = letter
+            .envelope()
+            .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
+        let (entry, payload) = (&letter.entry, format::payload(&envelope));
+        output.record(
+            "dead_letter",
+            &tables::dead_letter(entry, self.admin.dead_letters().is_processed(entry).await?),
+        );
+        output.list("headers", &tables::headers(&envelope));
+        // Indented, so that no line of theirs can pass for one of ours.
+        for (title, text) in [("Payload", &payload), ("Failure", &entry.failure)] {
+            output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
+        }
+        output.value("failure", &*entry.failure);
+        output.value("payload", str::from_utf8(&letter.payload).ok());
+        if entry.is_open() {
+            output.print(tables::remedy(entry));
+            output.print(&format!("  inbox dead-letters replay {id}"));
+            output.print(&format!("  inbox dead-letters discard {id}"));
+        }
+        Ok(true)
+    }
+
+    async fn perform(&mut self, action: Action) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let (by, action) = (
+            operator_name(self.options)?,
+            action.as_of(admin.now().await?),
+        );
+        if let Some(confirmation) = action.confirmation(admin).await? {
+            if confirmation.count > 0 && !self.options.yes && !confirm(&confirmation.text) {
+                return Ok(false);
+            }
+            output.print(&format!("As {by}: {}.", format::line(&confirmation.text)));
+            if confirmation.count == 0
+                && matches!(action, Action::ReplayAll(_) | Action::DiscardAll(_))
+            {
+                output.print("No open dead letter matches. Those with the reason `unknown_type` have no consumer; `inbox dead-letters list` shows all.");
+            }
+        }
+        let style =
+            ProgressStyle::with_template("{wide_bar} {human_pos} of {human_len}, {eta} left")?;
+        let bar = ProgressBar::new(0).with_style(style);
+        let show_progress = |progress: Progress| {
+            bar.set_length(progress.total);
+            bar.set_position(progress.done);
+        };
+        let outcome = action.run(admin, &by, show_progress).await;
+        bar.finish_and_clear();
+        let outcome = outcome?;
+        output.print(&format!("Done: {}.", format::line(&outcome.text)));
+        if let Action::Replay(id) | Action::ForceReplay(id) = action {
+            output.print(&format!(
+                "Check the result with `inbox dead-letters show {id}`."
+            ));
+        }
+        for error in outcome.errors.iter().take(MAX_ERRORS_SHOWN) {
+            print_error(error);
+        }
+        let is_ok = outcome.errors.is_empty();
+        output.value("by", by);
+        output.value("changed", outcome.changed);
+        output.value("result", outcome.text);
+        output.value("errors", outcome.errors);
+        Ok(is_ok)
+    }
+
+    async fn dashboard(self, port: u16, allow_changes: bool) -> CommandResult {
+        let by = allow_changes
+            .then(|| operator_name(self.options))
+            .transpose()?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+        let listener = listener.map_err(|error| {
+            format!("port {port} cannot be had ({error}); choose another with --port")
+        })?;
+        let rights = if allow_changes {
+            ""
+        } else {
+            " It only reads; --allow-changes lets it replay and discard."
+        };
+        print_error(&format!(
+            "The dashboard is at http://{}/ until Ctrl-C.{rights}",
+            listener.local_addr()?
+        ));
+        let dashboard = Dashboard::new(self.admin).allow_changes(move |_| by.clone());
+        dashboard.serve(listener, shutdown_signal()).await?;
+        Ok(true)
+    }
+}
+
+fn operator_name(options: &Options) -> Result<String, BoxError> {
+    // A container often has none of the variables.
+    let whoami = || {
+        let answer = Command::new("whoami")
+            .output()
+            .ok()
+            .filter(|answer| answer.status.success())?;
+        Some(String::from_utf8(answer.stdout).ok()?.trim().to_owned())
+    };
+    let login = || {
+        let mut named = ["SUDO_USER", "USER", "USERNAME"]
+            .iter()
+            .filter_map(|name| std::env::var(name).ok());
+        named.find(|name| !name.is_empty()).or_else(whoami)
+    };
+    Ok(options
+        .by
+        .clone()
+        .or_else(login)
+        .ok_or("every change names who made it: add --by NAME")?)
+}

@@ -1,0 +1,64 @@
+//! From the command line to an exit code.
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory as _, Parser as _};
+use inbox_core::__private::with_causes;
+
+use super::arguments::{Arguments, CliCommand};
+use super::output::{print_error, write};
+use super::run::run;
+use crate::db::InboxDatabase;
+
+/// What was asked for.
+#[derive(Debug)]
+pub struct Command(Arguments);
+
+/// The kind of database that its URL names.
+#[derive(Debug, Clone, Copy)]
+#[expect(missing_docs)]
+pub enum Database {
+    Postgres,
+    MySql,
+    Sqlite,
+}
+
+impl Command {
+    /// Reads the command line. `Err`: all is said that there is to say.
+    pub fn from_arguments() -> Result<(Self, Database), ExitCode> {
+        let arguments = Arguments::parse();
+        if let CliCommand::Completions { shell } = arguments.command {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "inbox", &mut script);
+            write(&script);
+            return Err(ExitCode::SUCCESS);
+        }
+        // Never quoted, for it has the password.
+        let url = arguments.options.database_url.as_deref();
+        let database = match url.and_then(|url| url.split(':').next()) {
+            Some("postgres" | "postgresql") => Database::Postgres,
+            Some("mysql" | "mariadb") => Database::MySql,
+            Some("sqlite") => Database::Sqlite,
+            _ => {
+                return Err(failed(
+                    "give the database as --database-url or DATABASE_URL: postgres://.., mysql://.. or sqlite:FILE",
+                ));
+            }
+        };
+        Ok((Self(arguments), database))
+    }
+
+    /// Does it.
+    pub async fn run<Db: InboxDatabase>(self) -> ExitCode {
+        match run::<Db>(self.0.command, &self.0.options).await {
+            Ok(true) => ExitCode::SUCCESS,
+            Ok(false) => ExitCode::from(1),
+            Err(error) => failed(&with_causes(&*error)),
+        }
+    }
+}
+
+fn failed(why: &str) -> ExitCode {
+    print_error(&format!("error: {why}"));
+    ExitCode::from(2)
+}

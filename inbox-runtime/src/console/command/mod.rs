@@ -1,8 +1,0 @@
-//! The program `inbox`. Outside semantic versioning as a library; its arguments, JSON and exit codes are inside.
-
-mod arguments;
-mod run;
-mod screen;
-mod start;
-
-pub use start::{Command, Database};

@@ -1,0 +1,58 @@
+//! The last hour of a consumer as a picture: a bar for each minute.
+
+use maud::{Markup, html};
+
+use crate::admin::MessageCounts;
+use crate::console::format::number;
+
+const HEIGHT: f64 = 40.0;
+
+/// A single failure among thousands must be seen.
+const MIN_HEIGHT: f64 = 2.0;
+
+const KINDS: [&str; 3] = ["processed", "duplicates", "failures"];
+
+/// A dead letter that was refused at once has no counted failure.
+fn parts(minute: &MessageCounts) -> [u64; 3] {
+    [
+        minute.processed,
+        minute.duplicates,
+        minute.failures.max(minute.dead_letters),
+    ]
+}
+
+pub(super) fn chart(minutes: &[MessageCounts]) -> Markup {
+    let totals = minutes
+        .iter()
+        .map(|minute| parts(minute).into_iter().fold(0, u64::saturating_add));
+    let max = totals.max().unwrap_or_default().max(1);
+    let bar = |x: usize, minute: &MessageCounts| {
+        let (mut top, counts) = (HEIGHT, parts(minute));
+        let stacked = KINDS.into_iter().zip(counts).filter(|(_, count)| *count > 0).map(|(kind, count)| {
+            let height = MIN_HEIGHT.max((HEIGHT - 2.0 * MIN_HEIGHT) * count as f64 / max as f64);
+            top -= height;
+            html! { rect class=(kind) x=(x * 5) y=(format!("{top:.1}")) width="4" height=(format!("{height:.1}")) {} }
+        });
+        html! {
+            g {
+                title { (minutes.len() - 1 - x) " min ago: " (counts[0]) " processed, " (counts[1]) " duplicates, " (counts[2]) " failures" }
+                @for part in stacked { (part) }
+            }
+        }
+    };
+    html! {
+        svg.chart viewBox={ "0 0 " (minutes.len() * 5) " " (HEIGHT) } preserveAspectRatio="none" role="img"
+            aria-label={ "The last hour, with at most " (number(max)) " messages in a minute" } {
+            @for (x, minute) in minutes.iter().enumerate().filter(|(_, minute)| parts(minute) != [0; 3]) { (bar(x, minute)) }
+        }
+    }
+}
+
+pub(super) fn legend() -> Markup {
+    html! {
+        p.legend.note {
+            "A bar for each minute, the latest on the right:"
+            @for kind in KINDS { " " span class=(kind) { (kind) } }
+        }
+    }
+}

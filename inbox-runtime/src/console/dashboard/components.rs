@@ -1,0 +1,128 @@
+//! What the views are made of. maud escapes every value.
+
+use maud::{DOCTYPE, Markup, html};
+
+use super::request::PageRequest;
+use crate::console::table::{Cell, Table};
+
+const VIEWS: [(&str, &str); 4] = [
+    ("overview", "Overview"),
+    ("dead-letters", "Dead letters"),
+    ("waiting", "Waiting"),
+    ("outbox", "Outbox"),
+];
+
+/// A whole page. The script renews the content of one that `is_live`.
+pub(super) fn frame(
+    request: &PageRequest<'_>,
+    title: &str,
+    is_live: bool,
+    content: &Markup,
+) -> Markup {
+    let current = request.params.get("view").unwrap_or("overview");
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · inbox" }
+                link rel="stylesheet" href="?view=style";
+                script src="?view=script" defer {}
+            }
+            body {
+                a.skip href="#content" { "Skip to the content" }
+                header {
+                    strong { "inbox" }
+                    nav {
+                        @for (view, name) in VIEWS {
+                            a href={ "?view=" (view) } aria-current=[(view == current).then_some("page")] { (name) }
+                        }
+                    }
+                    @if request.token.is_none() { span.note { "read only" } }
+                }
+                p #stale .banner .bad role="alert" hidden { "This is out of date: the server or its database does not answer." }
+                main #content data-live[is_live] { (content) }
+            }
+        }
+    }
+}
+
+pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
+    html! {
+        @match cell {
+            Cell::Empty => span.note { (text) },
+            Cell::State(_, is_good) => span.state.good[*is_good].bad[!is_good] { (text) },
+            Cell::Time(_) => time title=[cell.exact().as_str()] { (text) },
+            _ => (text),
+        }
+    }
+}
+
+/// Renders a table. Numbers in the column `letters` lead to dead letters, and `last` ends each row.
+pub(super) fn table(
+    table: &Table,
+    letters: Option<&str>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    let is_long = |column: &str| matches!(column, "failure" | "value" | "action" | "result");
+    let lasts = Vec::from_iter((0..table.rows.len()).map(last));
+    let has_last = lasts.iter().any(|last| !last.0.is_empty());
+    html! {
+        @if table.rows.is_empty() {
+            p.empty { (table.when_empty) }
+        } @else {
+            div.scroll { table {
+                thead { tr {
+                    @for (number, column) in table.columns.iter().enumerate() {
+                        th.number[table.is_numeric(number)] scope="col" { (column) }
+                    }
+                    @if has_last { td {} }
+                } }
+                tbody {
+                    @for (row, last) in table.rows.iter().zip(lasts) {
+                        tr {
+                            @for (number, (column, value)) in table.columns.iter().zip(row).enumerate() {
+                                td.number[table.is_numeric(number)].long[is_long(column)] data-label=(column) {
+                                    @match value {
+                                        Cell::Id(id) if letters == Some(column) => {
+                                            a href={ "?view=dead-letters&id=" (id) } { "#" (id) }
+                                        }
+                                        _ => (cell(value, &value.brief())),
+                                    }
+                                }
+                            }
+                            @if has_last { td.last { (last) } }
+                        }
+                    }
+                }
+            } }
+        }
+    }
+}
+
+/// A table under its title, with nothing to click.
+pub(super) fn section(table: &Table) -> Markup {
+    html! {
+        h2 { (table.title) }
+        (self::table(table, None, |_| html! {}))
+    }
+}
+
+/// A form of one button, for visitors who may change things. It goes to the address of the page that it is on.
+pub(super) fn button(
+    request: &PageRequest<'_>,
+    label: &str,
+    action: &str,
+    id: Option<i64>,
+) -> Markup {
+    html! {
+        @if let Some(token) = request.token {
+            form method="post" {
+                input type="hidden" name="token" value=(token);
+                @if let Some(id) = id { input type="hidden" name="target" value=(id); }
+                button name="action" value=(action) { (label) }
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! What a request asks for, and the links to other things.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::http::StatusCode;
+
+use crate::admin::{AdminError, DeadLetterState, Filter, UnknownReason};
+
+/// The parameters of the query, and over them those of a form. Empty ones are none.
+#[derive(Clone, Default)]
+pub(super) struct Params(BTreeMap<String, String>);
+
+impl Params {
+    pub(super) fn add(&mut self, encoded: &[u8]) {
+        let pairs: Vec<(String, String)> =
+            serde_urlencoded::from_bytes(encoded).unwrap_or_default();
+        self.0
+            .extend(pairs.into_iter().filter(|(_, value)| !value.is_empty()));
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    pub(super) fn number(&self, name: &str) -> Result<Option<i64>, PageError> {
+        let number = self.get(name).map(str::parse).transpose();
+        number.map_err(|_| PageError(StatusCode::BAD_REQUEST, format!("`{name}` is not a number")))
+    }
+
+    /// Reads a time that [`microseconds`] wrote.
+    pub(super) fn time(&self, name: &str) -> Result<Option<SystemTime>, PageError> {
+        let time =
+            |number: i64| UNIX_EPOCH.checked_add(Duration::from_micros(number.unsigned_abs()));
+        Ok(self.number(name)?.and_then(time))
+    }
+
+    pub(super) fn filter(&self) -> Result<Filter, PageError> {
+        let mut filter = Filter::new();
+        for (name, value) in &self.0 {
+            filter = match name.as_str() {
+                "consumer" => filter.consumer(value),
+                "source" => filter.source(value),
+                "reason" => filter.reason(value.parse().map_err(|error: UnknownReason| {
+                    PageError(StatusCode::BAD_REQUEST, error.to_string())
+                })?),
+                "type" => filter.message_type(value),
+                "message_id" => filter.message_ids([value]),
+                "replayed" => filter.state(DeadLetterState::Replayed),
+                _ => filter,
+            };
+        }
+        Ok(filter)
+    }
+
+    #[must_use]
+    pub(super) fn with(&self, name: &str, value: impl std::fmt::Display) -> Self {
+        let mut all = self.0.clone();
+        all.insert(name.to_owned(), value.to_string());
+        Self(all)
+    }
+
+    #[must_use]
+    pub(super) fn without(&self, name: &str) -> Self {
+        let mut all = self.0.clone();
+        all.remove(name);
+        Self(all)
+    }
+
+    pub(super) fn link(&self) -> String {
+        format!(
+            "?{}",
+            serde_urlencoded::to_string(&self.0).unwrap_or_default()
+        )
+    }
+}
+
+pub(super) fn microseconds(time: SystemTime) -> u128 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros()
+}
+
+/// One request, as a view sees it.
+pub(super) struct PageRequest<'a> {
+    pub(super) params: Params,
+    /// The operator's name. `None` if this visitor may only read.
+    pub(super) by: Option<&'a str>,
+    /// The token for forms. `None` if this visitor may only read.
+    pub(super) token: Option<&'a str>,
+}
+
+/// Why something cannot be shown or done.
+pub(super) struct PageError(pub(super) StatusCode, pub(super) String);
+
+impl From<AdminError> for PageError {
+    fn from(error: AdminError) -> Self {
+        let status = match error {
+            AdminError::DeadLetterNotFound { .. } => StatusCode::NOT_FOUND,
+            AdminError::UnsupportedFilter { .. } => StatusCode::BAD_REQUEST,
+            AdminError::Database(_) | AdminError::CommitInDoubt { .. } => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            _ => StatusCode::CONFLICT,
+        };
+        Self(status, inbox_core::__private::with_causes(&error))
+    }
+}

@@ -1,0 +1,78 @@
+//! Handles a submitted form: asks for confirmation if needed, then runs the action.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use maud::html;
+
+use super::components::frame;
+use super::request::{PageError, PageRequest, Params, microseconds};
+use crate::admin::Admin;
+use crate::console::action::Action;
+use crate::console::format::line;
+use crate::db::InboxDatabase;
+
+/// How long the browser waits for an action. A longer one continues in the background, and the page shows when it ends.
+const MAX_WAIT: Duration = Duration::from_secs(3);
+
+/// `form` also contains the query parameters.
+pub(super) async fn change<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    form: &Params,
+    by: String,
+) -> Result<Response, PageError> {
+    let now = admin.now().await?;
+    let as_of = form.time("as_of")?.unwrap_or(now);
+    let (action, mut back) = (action(form)?.as_of(as_of), request.params.without("done"));
+    if form.get("sure").is_none()
+        && let Some(confirmation) = action.confirmation(admin).await?
+    {
+        let question = html! {
+            h1 { "Are you sure?" }
+            p { "This will " strong { (line(&confirmation.text)) } ", in the name of " (line(&by)) "." }
+            form.heading method="post" {
+                @for name in ["token", "action", "target"] { input type="hidden" name=(name) value=[form.get(name)]; }
+                input type="hidden" name="as_of" value=(microseconds(as_of));
+                button name="sure" value="yes" { "Yes, do it" }
+                a href=(back.link()) { "No, go back" }
+            }
+        };
+        return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
+    }
+    if matches!(action, Action::Discard(_)) {
+        back = back.without("id");
+    }
+    // A separate task, so that a browser that disconnects does not cancel the action.
+    let admin = admin.clone();
+    let running = tokio::spawn(async move { action.run(&admin, &by, |_| ()).await });
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(MAX_WAIT, running).await {
+        return Err(error.into());
+    }
+    Ok(Redirect::to(&back.with("done", microseconds(now)).link()).into_response())
+}
+
+fn action(form: &Params) -> Result<Action, PageError> {
+    Ok(
+        match (
+            form.get("action").unwrap_or_default(),
+            form.number("target")?,
+        ) {
+            ("replay", Some(id)) => Action::Replay(id),
+            ("force-replay", Some(id)) => Action::ForceReplay(id),
+            ("replay-all", None) => Action::ReplayAll(form.filter()?),
+            ("discard", Some(id)) => Action::Discard(id),
+            ("discard-all", None) => Action::DiscardAll(form.filter()?),
+            ("retry-now", id) => Action::retry_now(form.filter()?, id),
+            ("resume", Some(head)) => Action::Resume(head),
+            ("skip", Some(head)) => Action::Skip(head),
+            ("outbox-retry", id) => id.map_or(Action::RetryAllOutbox, Action::RetryOutbox),
+            ("outbox-discard", Some(id)) => Action::DiscardOutbox(id),
+            _ => {
+                let text = "the action is unknown, or needs a `target`";
+                return Err(PageError(StatusCode::BAD_REQUEST, text.to_owned()));
+            }
+        },
+    )
+}

@@ -1,0 +1,263 @@
+//! What is shown: each view as its title and its content.
+
+use axum::http::StatusCode;
+use inbox_core::Envelope;
+use maud::{Markup, html};
+
+use super::chart::{chart, legend};
+use super::components::{button, cell, frame, section, table};
+use super::request::{PageError, PageRequest, Params};
+use crate::admin::{Admin, DeadLetterReason, Filter};
+use crate::console::format::{self, line, lines};
+use crate::console::table::Cell;
+use crate::console::tables;
+use crate::db::InboxDatabase;
+
+/// How many rows a list has.
+const ROWS: u32 = 50;
+
+/// Where counting dead letters stops.
+const MAX_COUNT: u32 = 10_000;
+
+type View = Result<(String, Markup), PageError>;
+
+pub(super) async fn show<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+) -> Result<Markup, PageError> {
+    let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
+        (None | Some("overview"), _) => overview(admin).await?,
+        (Some("dead-letters"), None) => dead_letters(admin, request).await?,
+        (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
+        (Some("waiting"), _) => waiting(admin, request).await?,
+        (Some("outbox"), _) => outbox(admin, request).await?,
+        _ => {
+            return Err(PageError(
+                StatusCode::NOT_FOUND,
+                "there is no such view".to_owned(),
+            ));
+        }
+    };
+    // The URL has only the time of the action, so that a link cannot make the page show arbitrary text.
+    let done = match request.params.time("done")? {
+        Some(time) => {
+            let mut entries = admin.audit_log(ROWS).await?.into_iter();
+            entries.rfind(|entry| entry.started_at >= time && Some(&*entry.by) == request.by)
+        }
+        None => None,
+    };
+    let content = html! {
+        @if let Some(done) = done {
+            p.banner role="status" {
+                "Asked to " (line(&done.action)) ": " (line(done.result.as_deref().unwrap_or("still running"))) "."
+            }
+        }
+        (content)
+    };
+    Ok(frame(request, &title, true, &content))
+}
+
+async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
+    let (status, audit_log) = (admin.status().await?, admin.audit_log(10).await?);
+    let (alerts, consumers) = (&status.alerts, tables::consumers(&status));
+    let (unfinished, charts) = (
+        tables::unfinished(&status.unfinished),
+        Vec::from_iter(status.consumers.values()),
+    );
+    let view_of = |column: &str| match column {
+        "dead letters" => "?view=dead-letters",
+        _ if column.starts_with("outbox") => "?view=outbox",
+        _ => "?view=waiting",
+    };
+    let is_bad = |column: &str, value: &Cell| {
+        matches!(value, Cell::Count(1..)) && (column.contains("dead") || column.contains("blocked"))
+    };
+    let content = html! {
+        @if alerts.is_empty() {
+            h1.banner.good { "Nothing needs attention" }
+        } @else {
+            div.banner.bad {
+                h1 { "Needs attention" }
+                ul { @for alert in alerts { li { (line(alert)) } } }
+            }
+        }
+        @for hint in &status.hints {
+            p.banner { (line(hint)) }
+        }
+        div.tiles {
+            @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {
+                a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.shown()) } " " (column) }
+            }
+        }
+        h2 { (consumers.title) }
+        (table(&consumers, None, |row| chart(&charts[row].minutes)))
+        @if !charts.is_empty() { (legend()) }
+        (section(&tables::processes(&status)))
+        (section(&tables::table_stats(&status.tables)))
+        (section(&tables::audit_log(&audit_log)))
+    };
+    Ok(("Overview".to_owned(), content))
+}
+
+async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
+    let (filter, is_replayed) = (
+        request.params.filter()?,
+        request.params.get("replayed").is_some(),
+    );
+    let letters = admin.dead_letters();
+    let count = letters.count(&filter.clone().limit(MAX_COUNT)).await?;
+    let page = letters.list(&paged(filter, request)?).await?;
+    let here = request.params.without("done");
+    let content = html! {
+        div.heading {
+            h1 {
+                (format::number(count)) @if count == u64::from(MAX_COUNT) { "+" }
+                @if is_replayed { " replayed" } " dead letter" @if count != 1 { "s" }
+            }
+            @if count > 0 && !is_replayed {
+                (button(request, "Replay all…", "replay-all", None))
+                (button(request, "Discard all…", "discard-all", None))
+            }
+        }
+        (filter_form(&request.params))
+        (table(&tables::dead_letters(&page.entries), Some("id"), |_| html! {}))
+        p.pages {
+            @if here.get("after").is_some() { a href=(here.without("after").link()) { "Newest" } }
+            @if let Some(next) = page.next { a href=(here.with("after", next).link()) { "Older" } }
+        }
+    };
+    Ok(("Dead letters".to_owned(), content))
+}
+
+fn paged(filter: Filter, request: &PageRequest<'_>) -> Result<Filter, PageError> {
+    let after = request.params.number("after")?;
+    Ok(after.into_iter().fold(filter.limit(ROWS), Filter::after))
+}
+
+fn filter_form(params: &Params) -> Markup {
+    html! {
+        form.filter {
+            input type="hidden" name="view" value="dead-letters";
+            @for name in ["consumer", "source", "reason", "type", "message_id"] {
+                label {
+                    (name.replace('_', " "))
+                    @if name == "reason" {
+                        select name="reason" {
+                            option value="" { "any" }
+                            @for reason in DeadLetterReason::ALL {
+                                option selected[params.get(name) == Some(reason.as_str())] { (reason.as_str()) }
+                            }
+                        }
+                    } @else {
+                        input name=(name) value=[params.get(name)];
+                    }
+                }
+            }
+            label.check { input type="checkbox" name="replayed" checked[params.get("replayed").is_some()]; "replayed" }
+            button { "Filter" }
+        }
+    }
+}
+
+async fn dead_letter<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    id: i64,
+) -> View {
+    let letter = admin.dead_letters().get(id).await?;
+    let (entry, title) = (&letter.entry, format!("Dead letter #{id}"));
+    let envelope = letter
+        .envelope()
+        .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
+    let facts = tables::dead_letter(entry, admin.dead_letters().is_processed(entry).await?);
+    let facts = facts.columns.iter().zip(facts.rows.iter().flatten());
+    let reason = entry.reason.parse::<DeadLetterReason>().ok();
+    let content = html! {
+        div.heading {
+            h1 { (title) }
+            @if entry.is_open() && reason.is_some_and(DeadLetterReason::leaves_claim) {
+                (button(request, "Replay by force…", "force-replay", Some(id)))
+            } @else if entry.is_open() {
+                (button(request, "Replay", "replay", Some(id)))
+            }
+            (button(request, "Discard…", "discard", Some(id)))
+        }
+        dl {
+            @for (name, value) in facts.filter(|(_, value)| !matches!(value, Cell::Id(_) | Cell::Empty)) {
+                div { dt { (name) } dd { (cell(value, &value.shown())) } }
+            }
+        }
+        h2 { "Failure, with its causes" }
+        pre.failure { (lines(&entry.failure)) }
+        @if entry.is_open() { p.note { (tables::remedy(entry)) } }
+        h2 { "Payload" }
+        pre tabindex="0" { (format::payload(&envelope)) }
+        (section(&tables::headers(&envelope)))
+    };
+    Ok((title, content))
+}
+
+async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
+    let consumer = request.params.get("consumer");
+    let (messages, filter) = (admin.messages(), request.params.filter()?);
+    let waiting = messages.waiting(&filter.clone().limit(ROWS)).await?;
+    let blocked = messages.blocked(&paged(filter, request)?).await?;
+    let (delayed, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
+    let content = html! {
+        div.heading {
+            h1 { (delayed.title) }
+            @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-now", None)) }
+        }
+        form.filter {
+            input type="hidden" name="view" value="waiting";
+            label { "consumer" input name="consumer" value=[consumer]; }
+            button { "Filter" }
+        }
+        (table(&delayed, None, |row| button(request, "Retry now", "retry-now", Some(waiting[row].id))))
+        @if waiting.len() == ROWS as usize { p.note { "These are the first " (ROWS) ", by consumer and time." } }
+        h2 { (heads.title) }
+        (table(&heads, Some("dead letter"), |row| {
+            let head = Some(blocked.entries[row].head);
+            html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
+        }))
+        @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
+    };
+    Ok(("Waiting".to_owned(), content))
+}
+
+async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
+    let (size, mut unsent) = (admin.outbox().size().await?, Vec::new());
+    for (name, state) in tables::OUTBOX_STATES {
+        let page = admin
+            .outbox()
+            .list(state, &Filter::new().limit(ROWS))
+            .await?;
+        unsent.extend(page.entries.into_iter().map(|entry| (name, entry)));
+    }
+    let counts = [
+        ("dead", size.dead),
+        ("waiting", size.waiting),
+        ("pending", size.pending),
+        ("delayed", size.delayed),
+    ];
+    let content = html! {
+        div.heading {
+            h1 { "Outbox" }
+            @if size.dead > 0 { (button(request, "Retry all dead…", "outbox-retry", None)) }
+        }
+        div.tiles {
+            @for (state, count) in counts {
+                div.tile.bad[state == "dead" && count > 0] { strong { (Cell::Count(count).shown()) } " " (state) }
+            }
+        }
+        (table(&tables::outbox(&unsent), None, |row| {
+            let (state, entry) = &unsent[row];
+            html! {
+                @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id))) }
+                (button(request, "Discard…", "outbox-discard", Some(entry.id)))
+            }
+        }))
+        @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "These are the oldest " (ROWS) " of each state." } }
+    };
+    Ok(("Outbox".to_owned(), content))
+}

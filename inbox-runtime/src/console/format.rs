@@ -1,0 +1,174 @@
+//! Whatever a producer has sent, as text that a person can read and that needs_escape neither a terminal nor the eye.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use inbox_core::Envelope;
+
+/// How much of a payload is shown.
+const MAX_PAYLOAD_BYTES: usize = 256 << 10;
+const MAX_DUMP_BYTES: usize = 4 << 10;
+
+/// Control characters, and those that hide text or turn its direction.
+pub(super) fn needs_escape(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// One line, with escapes for what [`needs_escape`].
+pub(super) fn line(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        match needs_escape(character) {
+            true => shown.extend(character.escape_default()),
+            false => shown.push(character),
+        }
+    }
+    shown
+}
+
+/// The same for each of its lines.
+pub(super) fn lines(text: &str) -> String {
+    Vec::from_iter(text.split('\n').map(line)).join("\n")
+}
+
+/// JSON indented, text as it is, anything else as hex. What was compressed is inflated.
+pub(super) fn payload(envelope: &Envelope) -> String {
+    let bytes = envelope
+        .inflated(MAX_PAYLOAD_BYTES)
+        .unwrap_or((*envelope.payload).into());
+    let (shown, mut text) = match str::from_utf8(&bytes) {
+        Ok(text) if text.len() <= MAX_PAYLOAD_BYTES && is_json(text) => {
+            (text.len(), lines(&indented(text)))
+        }
+        Ok(text) if !text.contains('\0') => {
+            let shown = text.floor_char_boundary(MAX_PAYLOAD_BYTES);
+            (shown, lines(&text[..shown]))
+        }
+        _ => (
+            bytes.len().min(MAX_DUMP_BYTES),
+            dump(&bytes[..bytes.len().min(MAX_DUMP_BYTES)]),
+        ),
+    };
+    if shown < bytes.len() {
+        let _ = write!(text, "\n[and {} bytes more]", bytes.len() - shown);
+    }
+    text
+}
+
+fn is_json(text: &str) -> bool {
+    serde_json::from_str::<serde_json::Value>(text).is_ok()
+}
+
+/// Changes white space only. Through `serde_json` an amount could lose digits, and a member that is there twice one value.
+fn indented(json: &str) -> String {
+    let (mut text, mut depth, mut characters) = (String::new(), 0_usize, json.chars().peekable());
+    let new_line = |depth| format!("\n{}", "  ".repeat(depth));
+    while let Some(character) = characters.next() {
+        match character {
+            '"' => {
+                text.push('"');
+                while let Some(inner) = characters.next() {
+                    text.push(inner);
+                    match inner {
+                        '\\' => text.extend(characters.next()),
+                        '"' => break,
+                        _ => {}
+                    }
+                }
+            }
+            '{' | '[' => {
+                text.push(character);
+                if let Some(end) = characters.next_if(|next| matches!(next, '}' | ']')) {
+                    text.push(end);
+                } else {
+                    depth += 1;
+                    text += &new_line(depth);
+                }
+            }
+            '}' | ']' => {
+                depth = depth.saturating_sub(1);
+                text += &format!("{}{character}", new_line(depth));
+            }
+            ',' => text += &format!(",{}", new_line(depth)),
+            ':' => text += ": ",
+            _ if character.is_whitespace() => {}
+            _ => text.push(character),
+        }
+    }
+    text
+}
+
+fn dump(bytes: &[u8]) -> String {
+    let row = |(number, row): (usize, &[u8])| {
+        let digits = String::from_iter(row.iter().map(|byte| format!("{byte:02x} ")));
+        let letters = row.iter().map(|byte| {
+            if byte.is_ascii_graphic() {
+                char::from(*byte)
+            } else {
+                '.'
+            }
+        });
+        format!(
+            "{:04x}  {digits:48} {}",
+            number * 16,
+            String::from_iter(letters)
+        )
+    };
+    Vec::from_iter(bytes.chunks(16).enumerate().map(row)).join("\n")
+}
+
+/// `1,234,567`
+pub(super) fn number(number: u64) -> String {
+    match number {
+        ..1000 => number.to_string(),
+        _ => format!("{},{:03}", self::number(number / 1000), number % 1000),
+    }
+}
+
+/// `1.2 MB`
+pub(super) fn bytes(bytes: u64) -> String {
+    let unit = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")]
+        .into_iter()
+        .find(|(size, _)| bytes as f64 >= *size);
+    unit.map_or(format!("{bytes} B"), |(size, name)| {
+        format!("{:.1} {name}", bytes as f64 / size)
+    })
+}
+
+/// `5 min`: in the largest unit of which it has two.
+pub(super) fn span(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let unit = [(86_400, "days"), (3600, "h"), (60, "min")]
+        .into_iter()
+        .find(|(size, _)| seconds >= 2 * size);
+    unit.map_or(format!("{seconds} s"), |(size, name)| {
+        format!("{} {name}", seconds / size)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_payload_is_shown_as_it_is() {
+        for (sent, shown) in [
+            (&br#"{"b":1e400 ,"#[..], r#"{"b":1e400 ,"#),
+            (
+                br#"{"z":12345678901234567890123, "a":[], "z":["x\",{"]}"#,
+                "{\n  \"z\": 12345678901234567890123,\n  \"a\": [],\n  \"z\": [\n    \"x\\\",{\"\n  ]\n}",
+            ),
+            (
+                "a\x1b[2J\u{202e}\r\nb".as_bytes(),
+                "a\\u{1b}[2J\\u{202e}\\r\nb",
+            ),
+            (
+                b"\xffA",
+                "0000  ff 41                                            .A",
+            ),
+        ] {
+            assert_eq!(payload(&Envelope::new(sent)), shown);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! A table of values, which the terminal, JSON and the dashboard each show in their own way.
+
+use std::time::{Duration, SystemTime};
+
+use super::format;
+
+/// How much of a text a list shows to people.
+const MAX_TEXT_CHARS: usize = 200;
+
+pub(super) struct Table {
+    pub(super) title: &'static str,
+    pub(super) columns: &'static [&'static str],
+    pub(super) rows: Vec<Vec<Cell>>,
+    /// What stands in its place without rows.
+    pub(super) when_empty: &'static str,
+}
+
+impl Table {
+    pub(super) fn new<const N: usize>(
+        title: &'static str,
+        when_empty: &'static str,
+        columns: &'static [&'static str; N],
+        rows: impl IntoIterator<Item = [Cell; N]>,
+    ) -> Self {
+        let rows = rows.into_iter().map(Vec::from).collect();
+        Self {
+            title,
+            columns,
+            rows,
+            when_empty,
+        }
+    }
+
+    /// Whether a column is set flush right.
+    pub(super) fn is_numeric(&self, column: usize) -> bool {
+        let is_numeric = |row: &Vec<Cell>| {
+            matches!(
+                row[column],
+                Cell::Number(_) | Cell::Count(_) | Cell::Rate(_) | Cell::Bytes(_) | Cell::Span(_)
+            )
+        };
+        self.rows.iter().any(is_numeric)
+    }
+}
+
+pub(super) enum Cell {
+    Empty,
+    /// The id that an action takes.
+    Id(i64),
+    Text(String),
+    /// A word, and whether it is good news.
+    State(&'static str, bool),
+    Number(u64),
+    /// A count that stops at 100,000.
+    Count(u64),
+    Rate(f64),
+    Bytes(u64),
+    Span(Duration),
+    Time(SystemTime),
+}
+
+impl Cell {
+    pub(super) fn text(text: impl Into<String>) -> Self {
+        Some(text.into())
+            .filter(|text| !text.is_empty())
+            .map_or(Self::Empty, Self::Text)
+    }
+
+    pub(super) fn optional(text: Option<&String>) -> Self {
+        text.map_or(Self::Empty, Self::text)
+    }
+
+    /// For people: all of it, on one line.
+    pub(super) fn shown(&self) -> String {
+        match self {
+            Self::Empty => "-".to_owned(),
+            Self::Id(id) => id.to_string(),
+            Self::Text(text) => format::line(text),
+            Self::State(word, _) => (*word).to_owned(),
+            Self::Count(count @ crate::admin::OutboxSize::MAX_COUNT..) => {
+                format!("{}+", format::number(*count))
+            }
+            Self::Number(number) | Self::Count(number) => format::number(*number),
+            Self::Rate(rate) => format!("{rate:.1}"),
+            Self::Bytes(bytes) => format::bytes(*bytes),
+            Self::Span(time) => format::span(*time),
+            Self::Time(time) => match time.elapsed() {
+                Ok(ago) => format!("{} ago", format::span(ago)),
+                Err(ahead) => format!("in {}", format::span(ahead.duration())),
+            },
+        }
+    }
+
+    /// For people, in a list.
+    pub(super) fn brief(&self) -> String {
+        let mut shown = self.shown();
+        if let Some((end, _)) = shown.char_indices().nth(MAX_TEXT_CHARS) {
+            shown.replace_range(end.., "…");
+        }
+        shown
+    }
+
+    /// For programs: times in UTC by RFC 3339, spans in seconds.
+    pub(super) fn exact(&self) -> serde_json::Value {
+        match self {
+            Self::Empty => ().into(),
+            Self::Id(id) => (*id).into(),
+            Self::Text(text) => text.as_str().into(),
+            Self::State(word, _) => (*word).into(),
+            Self::Number(number) | Self::Count(number) | Self::Bytes(number) => (*number).into(),
+            Self::Rate(rate) => (*rate).into(),
+            Self::Span(time) => time.as_secs_f64().into(),
+            Self::Time(time) => jiff::Timestamp::try_from(*time)
+                .ok()
+                .map(|time| time.to_string())
+                .into(),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! The filter for every list and bulk action of `Admin`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::SystemTime;
+
+use super::claim::storable;
+use super::time::microseconds;
+use crate::db::dead_letter::DeadLetterReason;
+
+/// Selects the entries that an [`Admin`](crate::Admin) method lists, counts or changes. An entry must meet every condition.
+///
+/// Each method documents the conditions that it supports. It returns an error for any other condition, because
+/// ignoring one would apply a bulk action to more entries than intended.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::{DeadLetterReason, Filter};
+///
+/// let filter = Filter::new().consumer("billing").reason(DeadLetterReason::AttemptsExhausted);
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Filter {
+    pub(super) id: Option<i64>,
+    pub(super) consumer: Option<String>,
+    pub(super) source: Option<String>,
+    pub(super) reason: Option<DeadLetterReason>,
+    pub(super) message_type: Option<String>,
+    pub(super) message_ids: Option<BTreeSet<String>>,
+    pub(super) state: Option<DeadLetterState>,
+    pub(super) since: Option<SystemTime>,
+    pub(super) until: Option<SystemTime>,
+    pub(super) as_of: Option<SystemTime>,
+    pub(super) oldest_first: bool,
+    pub(super) after: Option<i64>,
+    pub(super) limit: Option<u32>,
+}
+
+/// Whether a dead letter has been replayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum DeadLetterState {
+    /// It has not been replayed, or it failed again after a replay.
+    #[default]
+    Open,
+    /// It was replayed and has not failed since.
+    Replayed,
+    /// Either state.
+    All,
+}
+
+impl Filter {
+    /// Creates a filter without conditions.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Selects the waiting message with this row id.
+    #[must_use]
+    pub const fn id(mut self, id: i64) -> Self {
+        self.id = Some(id);
+        self
+    }
+
+    /// Selects the entries of one consumer.
+    #[must_use]
+    pub fn consumer(mut self, name: impl Into<String>) -> Self {
+        self.consumer = Some(as_stored(name));
+        self
+    }
+
+    /// Selects the dead letters from one source.
+    #[must_use]
+    pub fn source(mut self, name: impl Into<String>) -> Self {
+        self.source = Some(as_stored(name));
+        self
+    }
+
+    /// Selects the dead letters with this reason.
+    #[must_use]
+    pub const fn reason(mut self, reason: DeadLetterReason) -> Self {
+        self.reason = Some(reason);
+        self
+    }
+
+    /// Selects the messages of one type.
+    #[must_use]
+    pub fn message_type(mut self, name: impl Into<String>) -> Self {
+        self.message_type = Some(as_stored(name));
+        self
+    }
+
+    /// Selects the messages with one of these ids. An empty list selects nothing. A database may reject more than 30,000.
+    #[must_use]
+    pub fn message_ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.message_ids = Some(ids.into_iter().map(as_stored).collect());
+        self
+    }
+
+    /// Selects the dead letters in this state. Defaults to [`DeadLetterState::Open`].
+    #[must_use]
+    pub const fn state(mut self, state: DeadLetterState) -> Self {
+        self.state = Some(state);
+        self
+    }
+
+    /// Selects the stored messages that were received at or after `time`, by the database's clock.
+    #[must_use]
+    pub const fn since(mut self, time: SystemTime) -> Self {
+        self.since = Some(time);
+        self
+    }
+
+    /// Selects the stored messages that were received before `time`, by the database's clock.
+    #[must_use]
+    pub const fn until(mut self, time: SystemTime) -> Self {
+        self.until = Some(time);
+        self
+    }
+
+    /// Excludes messages that failed or were processed after `time`, by the database's clock.
+    ///
+    /// Pass [`Admin::now`](crate::Admin::now) before you show a count and ask for confirmation. The action then leaves newer entries alone.
+    #[must_use]
+    pub const fn as_of(mut self, time: SystemTime) -> Self {
+        self.as_of = Some(time);
+        self
+    }
+
+    /// Lists dead letters oldest first instead of newest first.
+    #[must_use]
+    pub const fn oldest_first(mut self) -> Self {
+        self.oldest_first = true;
+        self
+    }
+
+    /// Continues a list after the entry with this id, which need not exist anymore. Pass the previous page's `next`.
+    #[must_use]
+    pub const fn after(mut self, id: i64) -> Self {
+        self.after = Some(id);
+        self
+    }
+
+    /// Sets the length of a list, or the number at which a count stops.
+    ///
+    /// A list has 50 entries by default. Its limit is clamped to between 1 and 1,000. A count has no limit by default.
+    #[must_use]
+    pub const fn limit(mut self, limit: u32) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
+    pub(crate) fn page_size(&self) -> u32 {
+        self.limit.unwrap_or(50).clamp(1, 1000)
+    }
+
+    /// Returns the name and value of each condition that is set.
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
+        // No `..`: a new field must be listed here, or it could be ignored without an error.
+        let Self {
+            id,
+            consumer,
+            source,
+            reason,
+            message_type,
+            message_ids,
+            state,
+            since,
+            until,
+            as_of,
+            oldest_first,
+            after,
+            limit,
+        } = self;
+        let time = |time: &Option<SystemTime>| {
+            time.map(|time| u64::try_from(microseconds(time)).unwrap_or(u64::MAX))
+        };
+        // In alphabetical order, so that `replay_key` does not depend on whether serde_json sorts keys.
+        let all = [
+            ("after", serde_json::json!(after)),
+            ("as_of", time(as_of).into()),
+            ("consumer", consumer.as_deref().into()),
+            ("id", (*id).into()),
+            ("limit", (*limit).into()),
+            ("message_ids", serde_json::json!(message_ids)),
+            ("message_type", message_type.as_deref().into()),
+            ("oldest_first", oldest_first.then_some(true).into()),
+            ("reason", reason.map(DeadLetterReason::as_str).into()),
+            ("since", time(since).into()),
+            ("source", source.as_deref().into()),
+            ("state", state.map(|state| format!("{state:?}")).into()),
+            ("until", time(until).into()),
+        ];
+        all.into_iter().filter(|(_, value)| !value.is_null())
+    }
+
+    /// Returns the conditions that identify a replay, as JSON. Equal filters give the same text.
+    pub(crate) fn replay_key(&self) -> String {
+        let conditions = self.conditions().filter(|(name, _)| *name != "as_of");
+        conditions.collect::<serde_json::Value>().to_string()
+    }
+}
+
+/// Writes the conditions except [`as_of`](Filter::as_of), for example `consumer = "billing"`, or `no filter`.
+impl fmt::Display for Filter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let conditions = self.conditions().filter(|(name, _)| *name != "as_of");
+        match &*Vec::from_iter(conditions.map(|(name, value)| format!("{name} = {value}"))) {
+            [] => f.write_str("no filter"),
+            conditions => f.write_str(&conditions.join(", ")),
+        }
+    }
+}
+
+fn as_stored(text: impl Into<String>) -> String {
+    storable(text.into().into()).into_owned()
+}

@@ -1,0 +1,258 @@
+//! Walks through the processed or dead stored messages that match a filter, in bounded steps.
+
+use std::time::SystemTime;
+
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::rows::StoredRows;
+use crate::db::claim::ClaimKey;
+use crate::db::dialect::{Dialect, has_id, list};
+use crate::db::driver::{Query, Row};
+use crate::db::filter::Filter;
+use crate::db::time::{microseconds, moment};
+
+/// How many ids one statement of a scan covers, so that no plan can make it read the whole table.
+const WINDOW: i64 = 10_000;
+
+/// The columns that [`RowKey::read`] expects.
+const KEY: &str = "id, consumer_name, message_id, ordering_key";
+
+/// A row that was parked or a dead letter first has no time of receipt.
+const RECEIVED: &str = "COALESCE(received_at, stored_at)";
+
+/// How the messages of a scan have ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ended {
+    /// They were processed.
+    Done,
+    /// They are dead letters, whether or not they stop their aggregates.
+    Dead,
+}
+
+/// What is left of the matching messages, in the order of receipt.
+#[derive(Debug, Clone)]
+pub struct Scan<'a> {
+    filter: &'a Filter,
+    ended: Ended,
+    pub(super) ended_by: Option<SystemTime>,
+    /// Rows up to this one are behind us.
+    pub(super) after: i64,
+    /// The last row that may be selected.
+    pub(super) through: i64,
+}
+
+impl<'a> Scan<'a> {
+    /// All of it.
+    #[must_use]
+    pub const fn new(filter: &'a Filter, ended: Ended) -> Self {
+        Self {
+            filter,
+            ended,
+            ended_by: filter.as_of,
+            after: 0,
+            through: i64::MAX,
+        }
+    }
+
+    /// Leaves out what has ended after this time.
+    pub(super) fn end_by(&mut self, time: SystemTime) {
+        self.ended_by = Some(self.ended_by.map_or(time, |before| before.min(time)));
+    }
+
+    /// Leaves out this row and those before it.
+    pub const fn continue_after(&mut self, row: &RowKey) {
+        self.after = row.id;
+    }
+
+    /// Selects `columns` of its rows; `rest` follows the conditions.
+    fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
+        let Self {
+            filter,
+            after,
+            through,
+            ..
+        } = *self;
+        let status = match self.ended {
+            Ended::Done => "'done'",
+            Ended::Dead => "'dead', 'stopped'",
+        };
+        let mut conditions = format!("status IN ({status}) AND id > {after} AND id <= {through}");
+        let mut values = Vec::new();
+        for (column, allowed) in [
+            (
+                "consumer_name",
+                filter.consumer.as_ref().map(|name| vec![name]),
+            ),
+            (
+                "message_type",
+                filter.message_type.as_ref().map(|name| vec![name]),
+            ),
+            (
+                "message_id",
+                filter.message_ids.as_ref().map(Vec::from_iter),
+            ),
+        ] {
+            let Some(allowed) = allowed else { continue };
+            let parameters = list(allowed, |value| {
+                values.push(value.as_str());
+                format!("${}", values.len())
+            });
+            conditions += &format!(" AND {column} IN ({parameters})");
+        }
+        let received = Db::epoch_microseconds(RECEIVED);
+        // Set with the status, whereas `done_at` can come later.
+        let ended = Db::epoch_microseconds("next_attempt_at");
+        conditions.extend(
+            filter
+                .since
+                .map(|time| format!(" AND {received} >= {}", microseconds(time))),
+        );
+        conditions.extend(
+            filter
+                .until
+                .map(|time| format!(" AND {received} < {}", microseconds(time))),
+        );
+        conditions.extend(
+            self.ended_by
+                .map(|time| format!(" AND {ended} <= {}", microseconds(time))),
+        );
+        let select = Query::new(format!(
+            "SELECT {columns} FROM {table} WHERE {conditions} {rest}"
+        ));
+        values.into_iter().fold(select.uncached(), Query::id)
+    }
+}
+
+/// What identifies a stored message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RowKey {
+    pub(super) id: i64,
+    /// The consumer that it is stored for.
+    pub consumer: String,
+    /// The id under which that consumer claims it.
+    pub message_id: String,
+    pub(super) ordering_key: Option<String>,
+}
+
+impl RowKey {
+    /// The key of its claim.
+    #[must_use]
+    pub fn claim_key(&self) -> ClaimKey<'_> {
+        ClaimKey {
+            consumer: &self.consumer,
+            message_id: &self.message_id,
+        }
+    }
+
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.integer(0)?,
+            consumer: row.text(1)?,
+            message_id: row.text(2)?,
+            ordering_key: row.optional_text(3)?,
+        })
+    }
+}
+
+/// A processed stored message, without its payload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredEntry {
+    /// The consumer that it is stored for.
+    pub consumer: String,
+    /// The message id.
+    pub message_id: String,
+    /// The message type.
+    pub message_type: Option<String>,
+    /// When it was received, by the database's clock.
+    pub received_at: SystemTime,
+}
+
+/// What a handler gets of a stored message.
+#[derive(Debug)]
+pub struct StoredContent {
+    /// The source that delivered it.
+    pub source: String,
+    /// The message; an error when somebody changed what was stored.
+    pub envelope: Result<Envelope, InvalidDocument>,
+}
+
+/// These lock nothing.
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Counts the rows of a scan, and lets it end with the last of them, so that new messages do not prolong it.
+    pub async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
+        let row = scan
+            .query::<Db>("count(*), max(id)", self.table, "")
+            .one(self.conn)
+            .await?;
+        scan.through = row.integer(1)?;
+        row.integer(0)
+    }
+
+    /// The last rows of a scan, the latest first.
+    pub async fn latest(&mut self, scan: &Scan<'_>, limit: u32) -> sqlx::Result<Vec<StoredEntry>> {
+        let columns = format!("{KEY}, message_type, {}", Db::epoch_microseconds(RECEIVED));
+        let select = scan.query::<Db>(
+            &columns,
+            self.table,
+            &format!("ORDER BY id DESC LIMIT {limit}"),
+        );
+        let read = |row: &Row<Db>| {
+            Ok(StoredEntry {
+                consumer: row.text(1)?,
+                message_id: row.text(2)?,
+                message_type: row.optional_text(4)?,
+                received_at: moment(row.integer(5)?),
+            })
+        };
+        select.all(self.conn).await?.iter().map(read).collect()
+    }
+
+    /// The next rows of a scan. None, and only that, means that it is through.
+    pub async fn next_rows(&mut self, scan: &Scan<'_>, limit: usize) -> sqlx::Result<Vec<RowKey>> {
+        let (mut after, through) = (scan.after, scan.through);
+        let in_order = format!("ORDER BY id LIMIT {limit}");
+        loop {
+            let first = self
+                .ids(&format!(
+                    "id > {after} AND id <= {through} ORDER BY id LIMIT 1"
+                ))
+                .await?;
+            let Some(first) = first.first() else {
+                return Ok(Vec::new());
+            };
+            let window = Scan {
+                after,
+                through: through.min(first.saturating_add(WINDOW)),
+                ..*scan
+            };
+            let rows = window
+                .query::<Db>(KEY, self.table, &in_order)
+                .all(self.conn)
+                .await?;
+            if !rows.is_empty() {
+                return rows.iter().map(RowKey::read).collect();
+            }
+            after = window.through;
+        }
+    }
+
+    /// Those of these rows that still exist, with their messages.
+    pub async fn contents(
+        &mut self,
+        keys: &[RowKey],
+    ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT {KEY}, source, headers, payload FROM {} WHERE {} ORDER BY id",
+            self.table,
+            has_id(keys.iter().map(|key| key.id))
+        ));
+        let mut contents = Vec::new();
+        for row in select.uncached().all(self.conn).await? {
+            let source = row.text(4)?;
+            let envelope = Envelope::from_document(&row.text(5)?, row.bytes(6)?);
+            contents.push((RowKey::read(&row)?, StoredContent { source, envelope }));
+        }
+        Ok(contents)
+    }
+}

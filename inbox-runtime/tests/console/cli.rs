@@ -1,0 +1,248 @@
+//! The program `inbox`, run as a script runs it.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use inbox_guarantees::{
+    DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database,
+};
+use inbox_runtime::{Inbox, Retention};
+use serde_json::{Value, json};
+use sqlx::Postgres;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::Command;
+
+use crate::scene::{Scene, Served as _};
+
+fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
+    let scheme = if sandbox.url.starts_with('/') {
+        "sqlite:"
+    } else {
+        ""
+    };
+    format!("{scheme}{}", sandbox.url)
+}
+
+fn command(url: &str, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_inbox"));
+    command
+        .args(arguments.split(' '))
+        .env("DATABASE_URL", url)
+        .env("INBOX_OPERATOR", "ada");
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// All that it prints, which must steer no terminal; its exit status must be `status`.
+async fn inbox(url: &str, arguments: &str, status: i32) -> String {
+    let output = command(url, arguments).output().await.unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(
+        output.status.code(),
+        Some(status),
+        "inbox {arguments}: {text}"
+    );
+    assert!(
+        !text.contains(['\x1b', '\u{9b}', '\u{202e}']),
+        "inbox {arguments}: {text:?}"
+    );
+    text
+}
+
+async fn asked(url: &str, arguments: &str, status: i32) -> Value {
+    serde_json::from_str(&inbox(url, &format!("{arguments} --json"), status).await).unwrap()
+}
+
+on_each_database! {
+    slow: mysql, sqlite;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_bad_night_is_found_and_put_right() {
+        let scene = Scene::<Db>::new().await;
+        let url = &url_of(&scene.sandbox);
+        let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });
+        eventually("the figures of billing", || async {
+            let found = &asked(url, "status", 1).await["consumers"][0];
+            billing.as_object().unwrap().iter().all(|(name, count)| found[name] == *count)
+        })
+        .await;
+        let status = asked(url, "status", 1).await;
+        for (name, count) in [("dead_letters", 4), ("waiting", 3), ("blocked_keys", 2), ("outbox_dead", 1)] {
+            assert_eq!(status["unfinished"][name], count, "{name}: {status}");
+        }
+        assert_eq!(status["processes"][0]["sources_up"], "bills, orders");
+        assert!(!inbox(url, "status", 1).await.contains("`billing`."), "it is not quiet");
+
+        let hostile = scene.id("inbox_dead_letters WHERE length(message_id) > 9").await;
+        for arguments in ["dead-letters list".to_owned(), format!("dead-letters show {hostile}")] {
+            assert!(inbox(url, &arguments, 0).await.contains(r"the account \u{1b}[2J\u{9b}\u{202e}<img"));
+            assert!(asked(url, &arguments, 0).await.to_string().contains("\u{9b}\u{202e}<img"));
+        }
+        let waiting = asked(url, "waiting list", 0).await;
+        assert_eq!(waiting["waiting"][0]["failure"], "the bank is away");
+        assert_eq!(asked(url, "blocked list", 0).await["blocked"][1]["waiting"], 1);
+        assert_eq!(asked(url, "outbox list", 0).await["outbox"][0]["state"], "dead");
+
+        assert_eq!(asked(url, "outbox redirect receipts letters --yes", 0).await["changed"], 1);
+        scene.until(1, "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'").await;
+
+        scene.world.mend();
+        let question = inbox(url, "dead-letters discard --all --consumer billing", 1).await;
+        assert!(question.contains("2 dead letters") && question.contains("--yes"), "{question}");
+        inbox(url, &format!("dead-letters discard {hostile} --yes"), 0).await;
+        assert_eq!(asked(url, "dead-letters replay --all --consumer billing --yes", 0).await["changed"], 1);
+        assert_eq!(asked(url, "waiting retry --all --consumer invoices --yes", 0).await["changed"], 0);
+        assert_eq!(asked(url, "waiting retry --all --yes", 0).await["changed"], 1);
+        for (act, id) in [("resume", "bad-2"), ("skip", "bad-3")] {
+            let head = scene.id(&format!("inbox_messages WHERE message_id = '{id}'")).await;
+            inbox(url, &format!("blocked {act} {head} --yes"), 0).await;
+        }
+        assert_eq!(asked(url, "dead-letters discard --all --yes", 0).await["changed"], 1);
+        inbox(url, "outbox retry --all --yes", 0).await;
+        scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
+        scene.until(7, "ledger").await;
+        let replayed = scene.id("inbox_dead_letters WHERE message_id = 'bad-1'").await;
+        assert_eq!(asked(url, &format!("dead-letters replay {replayed} --force --yes"), 0).await["changed"], 0);
+        let booked = ["ok-1", "bad-1", "slow-1", "loud-1", "bad-2", "ok-2", "ok-3"];
+        scene.sandbox.assert_stored_exactly(booked.map(str::to_owned)).await;
+
+        scene.until(3, "inbox_messages WHERE status = 'done'").await;
+        assert_eq!(asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"], "invoices");
+        for changed in [1, 0] {
+            let replay = "stored replay --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --why vat --yes";
+            assert_eq!(asked(url, replay, 0).await["changed"], changed);
+        }
+        scene.until(2, "ledger WHERE msg_id = 'ok-2'").await;
+        eventually("all is well", || async { command(url, "status").output().await.unwrap().status.success() }).await;
+        let changes = asked(url, "status", 0).await["audit_log"].take();
+        assert!(changes.as_array().unwrap().iter().all(|change| change["who"] == "ada") && changes[9].is_object());
+
+        scene.running.stop().await;
+        let status = asked(url, "status", 1).await;
+        assert!(status["alerts"].to_string().contains("no process runs the consumer `billing`"), "{status}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn size_and_purge_go_by_the_longest_retention_that_inboxes_have_stored() {
+        let scene = Scene::<Db>::new().await;
+        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        scene.running.stop().await;
+        for (id, days) in [("ok-1", 20), ("loud-1", 10)] {
+            let then = Db::in_seconds(-days * 86_400);
+            Db::run(pool, &format!("UPDATE inbox_processed_messages SET received_at = {then} WHERE message_id = '{id}'")).await;
+        }
+        let a_day = r#"{"Claims":{"secs":86400,"nanos":0}}"#;
+        Db::run(pool, &format!("UPDATE inbox_reports SET report = '{a_day}' WHERE name = 'invoices'")).await;
+        let claims = &asked(url, "size", 0).await["tables"][0];
+        let number = |name: &str| claims[name].as_f64().unwrap();
+        assert_eq!((number("rows"), number("retention")), (2.0, 15.0 * 86_400.0), "{claims}");
+        assert_eq!((number("purge_lag") / 86_400.0).round(), 5.0);
+        assert!(number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01, "{claims}");
+
+        assert!(inbox(url, "purge", 1).await.contains("purge 1 rows that are older than their retention (claims: 15 days)"));
+        assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
+        assert_eq!(scene.sandbox.claims("loud-1").await, 1);
+        let later = r#"{"Claims":{"secs":8640000,"nanos":0},"Unheard":{"secs":1,"nanos":0}}"#;
+        Db::run(pool, &format!("UPDATE inbox_reports SET report = '{later}' WHERE name = 'invoices'")).await;
+        assert!(inbox(url, "purge --yes", 0).await.contains("claims: 100 days"), "by what a later version has stored");
+        Db::run(pool, "DELETE FROM inbox_reports").await;
+        assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has stored its retention"));
+
+        // Who neither purges nor names a retention wants nothing purged, also not by the default.
+        let [charge, _] = Db::handlers();
+        let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
+        let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
+        let running = Running::start(keeper.build().await.unwrap());
+        eventually("its retention is stored", || async { command(url, "purge --yes").output().await.unwrap().status.success() }).await;
+        // Its predecessor's messages do not count.
+        assert!(inbox(url, "status", 1).await.contains("No message since the start, or for an hour: `billing`."));
+        running.stop().await;
+        let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
+        assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn check_names_what_is_missing_and_both_ways_to_migrate_make_it() {
+        let sandbox = Db::fresh(2).await;
+        let url = &url_of(&sandbox);
+        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
+        assert!(inbox(url, "check", 1).await.contains("inbox_dead_letters"));
+        inbox(url, "status", 2).await;
+        inbox(url, "migrate", 0).await;
+        inbox(url, "check", 0).await;
+
+        let (kind, names) = (url.split(':').next().unwrap(), "--prefix mine --table processed=claims");
+        Db::run(&sandbox.pool, &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await).await;
+        assert_eq!(asked(url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
+    }
+}
+
+#[tokio::test]
+async fn a_mistake_is_named_without_the_password() {
+    for (url, arguments, says) in [
+        ("ada:secret@db", "status", "postgres://.."),
+        (
+            "postgres://ada:secret@127.0.0.1:1/db",
+            "status",
+            "cannot be reached",
+        ),
+        ("postgres://ada:secret@db", "dead-letters replay", "<ID>"),
+        (
+            "postgres://ada:secret@db",
+            "dead-letters discard 7 --consumer billing",
+            "cannot be used with",
+        ),
+        (
+            "postgres://ada:secret@db",
+            "dead-letters list --reason tired",
+            "attempts_exhausted",
+        ),
+    ] {
+        let text = inbox(url, arguments, 2).await;
+        assert!(text.contains(says) && !text.contains("secret"), "{text}");
+    }
+    assert!(
+        !inbox("postgres://ada:secret@db", "--help", 0)
+            .await
+            .contains("secret")
+    );
+    assert!(
+        inbox("", "completions bash", 0)
+            .await
+            .contains("dead-letters")
+    );
+}
+
+#[tokio::test]
+async fn the_dashboard_only_reads_and_only_for_this_machine() {
+    let sandbox = Postgres::fresh(1).await;
+    let mut dashboard = command(&sandbox.url, "dashboard --port 0")
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let line = BufReader::new(dashboard.stderr.take().unwrap())
+        .lines()
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap();
+    let url = line
+        .split(' ')
+        .find(|word| word.starts_with("http://127.0.0.1:"))
+        .expect(&line);
+    let (client, token) = (inbox_guarantees::http::Client::default(), "7".repeat(32));
+    assert!(client.get(url).await.text().contains("read only"));
+    let cookie = format!("inbox_token={token}");
+    let form = format!("token={token}&action=retry-now&sure=yes");
+    assert_eq!(
+        client.post(url, &[("cookie", &cookie)], form).await.status,
+        403
+    );
+    assert_eq!(
+        client
+            .post(url, &[("host", "evil.example")], "")
+            .await
+            .status,
+        421
+    );
+}

@@ -1,0 +1,239 @@
+//! The page, nested into an application and used in a real browser.
+
+use base64::Engine as _;
+use inbox_guarantees::http::Client;
+use inbox_guarantees::{TestDatabase as _, order};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::{Dashboard, Tables};
+use serde_json::json;
+use sqlx::{PgPool, Postgres};
+use tokio::net::TcpListener;
+
+use crate::browser::Browser;
+use crate::scene::Scene;
+
+/// Returns the page's address.
+async fn serve(pool: &PgPool) -> String {
+    let page = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await.unwrap());
+    let page = page.allow_changes(|request| {
+        (!request.headers.contains_key("x-guest")).then(|| "ada".to_owned())
+    });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/admin/inbox", listener.local_addr().unwrap());
+    tokio::spawn(
+        axum::serve(
+            listener,
+            axum::Router::new().nest("/admin/inbox", page.router()),
+        )
+        .into_future(),
+    );
+    url
+}
+
+/// No view is wider than its screen or has an element from a message. With `INBOX_SCREENSHOTS=FOLDER` each is saved there.
+async fn look_at_every_view(browser: &Browser, url: &str, hostile: i64) {
+    let letter = format!("dead-letters&id={hostile}");
+    for view in ["overview", "dead-letters", &letter, "waiting", "outbox"] {
+        browser.go(&format!("{url}?view={view}")).await;
+        assert_eq!(
+            browser.evaluate("document.images.length").await,
+            0,
+            "{view}"
+        );
+        for (width, scheme) in [
+            (390, "light"),
+            (390, "dark"),
+            (1280, "dark"),
+            (1280, "light"),
+        ] {
+            let screen =
+                json!({ "width": width, "height": 600, "deviceScaleFactor": 1, "mobile": false });
+            browser
+                .devtools("Emulation.setDeviceMetricsOverride", screen)
+                .await;
+            let colors =
+                json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            browser.devtools("Emulation.setEmulatedMedia", colors).await;
+            assert_eq!(
+                browser
+                    .evaluate("document.documentElement.scrollWidth > innerWidth")
+                    .await,
+                false,
+                "{view}, {width}"
+            );
+            if let Ok(folder) = std::env::var("INBOX_SCREENSHOTS") {
+                let picture = browser
+                    .devtools(
+                        "Page.captureScreenshot",
+                        json!({ "captureBeyondViewport": true }),
+                    )
+                    .await;
+                let picture = base64::prelude::BASE64_STANDARD
+                    .decode(picture["data"].as_str().unwrap())
+                    .unwrap();
+                let name = if view == letter { "dead-letter" } else { view };
+                std::fs::write(format!("{folder}/{name}-{width}-{scheme}.png"), picture).unwrap();
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
+    let (scene, client) = (Scene::<Postgres>::new().await, Client::default());
+    let url = serve(&scene.sandbox.pool).await;
+    let page = client.get(&url).await;
+    assert!(
+        page.header("content-security-policy")
+            .unwrap()
+            .starts_with("default-src 'none'")
+    );
+    let cookie = (
+        "cookie",
+        page.header("set-cookie")
+            .unwrap()
+            .split(';')
+            .next()
+            .unwrap(),
+    );
+    let form = |token: &str| format!("token={token}&action=discard-all&sure=yes");
+    let token = cookie.1.strip_prefix("inbox_token=").unwrap();
+    for (headers, token) in [
+        (&[][..], token),
+        (&[cookie], "guessed"),
+        (&[cookie, ("sec-fetch-site", "same-site")], token),
+        (&[cookie, ("origin", "http://127.0.0.1:1")], token),
+        (&[cookie, ("x-guest", "")], token),
+    ] {
+        assert_eq!(
+            client.post(&url, headers, form(token)).await.status,
+            403,
+            "{headers:?}"
+        );
+    }
+    let link = format!("{url}?{}", form(token));
+    client.get(&link).await;
+    assert!(
+        client
+            .post(
+                &link,
+                &[cookie],
+                format!("token={token}&action=discard-all")
+            )
+            .await
+            .text()
+            .contains("Are you sure?")
+    );
+    scene.until(4, "inbox_dead_letters").await;
+    let done = client.post(&url, &[cookie], form(token)).await;
+    assert_eq!(done.status, 303);
+    let page = client
+        .get(&format!("{url}{}", done.header("location").unwrap()))
+        .await;
+    assert!(
+        page.text()
+            .contains("Asked to discard dead letters (no filter): 4 changed")
+    );
+    scene.until(0, "inbox_dead_letters").await;
+    scene.running.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_person_finds_the_failure_reads_it_replays_it_and_sees_it_processed() {
+        let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
+        let url = serve(&scene.sandbox.pool).await;
+        look_at_every_view(
+            &browser,
+            &url,
+            scene
+                .id("inbox_dead_letters WHERE length(message_id) > 9")
+                .await,
+        )
+        .await;
+
+        browser.go(&url).await;
+        browser.sees("dead letters wait for a decision").await;
+        browser.click("dead letters", "").await;
+        browser.sees("<img src=x onerror=alert(1)>").await;
+        browser.enter("consumer", "billing").await;
+        browser.sees("2 dead letters").await;
+        browser.click("#", "bad-1").await;
+        browser.sees("the account acc-1 is closed").await;
+        browser.sees("\"amount\": 100").await;
+        scene.world.mend();
+        browser.click("Replay", "").await;
+        browser.sees("replayed and processed").await;
+        scene.sandbox.assert_stored_once("bad-1").await;
+
+        // It keeps itself up to date.
+        browser.click("Overview", "").await;
+        browser.sees("replay dead letter").await;
+        scene.broker.publish_copies("orders", order("ok-1"), 76);
+        browser.sees("\t77\t").await;
+
+        // The rest without scripts.
+        browser
+            .devtools(
+                "Emulation.setScriptExecutionDisabled",
+                json!({ "value": true }),
+            )
+            .await;
+        browser.click("Waiting", "").await;
+        for (button, row, booked) in [
+            ("Retry now", "slow-1", "slow-1"),
+            ("Resume", "bad-2", "ok-2"),
+        ] {
+            browser.click(button, row).await;
+            scene
+                .until(1, &format!("ledger WHERE msg_id = '{booked}'"))
+                .await;
+        }
+        browser.click("Skip", "bad-3").await;
+        browser.click("Yes, do it", "").await;
+        scene.until(1, "ledger WHERE msg_id = 'ok-3'").await;
+        browser.click("Outbox", "").await;
+        browser.click("Retry", "receipts").await;
+        scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
+
+        // What comes between the question and the answer is left alone (W40).
+        browser.click("Dead letters", "").await;
+        browser.click("Discard all", "").await;
+        browser
+            .sees("permanently delete 2 dead letters (no filter), in the name of ada")
+            .await;
+        let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
+        Postgres::run(&scene.sandbox.pool, fails_again).await;
+        browser.click("Yes, do it", "").await;
+        browser.sees("2 changed").await;
+        scene
+            .until(
+                1,
+                "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
+            )
+            .await;
+        scene.running.stop().await;
+    }
+
+    /// W40
+    #[tokio::test(flavor = "multi_thread")]
+    async fn of_200_000_dead_letters_a_page_reads_and_counts_only_some() {
+        let sandbox = Postgres::fresh(2).await;
+        let fill = "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
+                    SELECT int4send(n), 'orders', 'billing', 'm-' || n, 'rejected', 'no', 1, '{}', '' FROM generate_series(1, 200000) n";
+        Postgres::run(&sandbox.pool, fill).await;
+        let (url, client) = (serve(&sandbox.pool).await, Client::default());
+        for (view, says, rows) in [
+            ("dead-letters", "10,000+ dead letters", 50),
+            ("overview", "100,000+", 0),
+        ] {
+            let begun = std::time::Instant::now();
+            let page = client.get(&format!("{url}?view={view}")).await;
+            println!("{view}: {:?}", begun.elapsed());
+            assert!(page.text().contains(says), "{}", page.text());
+            assert_eq!(page.text().matches("&amp;id=").count(), rows);
+        }
+    }
+}
