@@ -12,7 +12,7 @@
 //! 10. [Retention](retention): how long a message is remembered.
 //! 11. [Databases](databases): tables, durability, poolers, what differs between them.
 //! 12. [Running in production](production): start, shutdown, logs, monitoring, all settings.
-//! 13. [When messages are stuck](operating): the command `inbox`, and the page.
+//! 13. [When messages are stuck](operating): the CLI, the dashboard and `Admin`.
 //! 14. [Metrics and traces](watching): names, alerts, a dashboard for Grafana, OpenTelemetry.
 //! 15. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
 //! 16. [Outbox](outbox): publishing in the transaction, the relay, order.

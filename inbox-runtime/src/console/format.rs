@@ -1,4 +1,4 @@
-//! Whatever a producer has sent, as text that a person can read and that needs_escape neither a terminal nor the eye.
+//! Formats values for display. Text from a message is escaped, so that it cannot control a terminal or hide other text.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use inbox_core::Envelope;
 const MAX_PAYLOAD_BYTES: usize = 256 << 10;
 const MAX_DUMP_BYTES: usize = 4 << 10;
 
-/// Control characters, and those that hide text or turn its direction.
+/// Returns `true` for control characters, and for those that hide text or change its direction.
 pub(super) fn needs_escape(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// One line, with escapes for what [`needs_escape`].
+/// Escapes a text and keeps it on one line.
 pub(super) fn line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
@@ -27,12 +27,12 @@ pub(super) fn line(text: &str) -> String {
     shown
 }
 
-/// The same for each of its lines.
+/// Escapes a text and keeps its line breaks.
 pub(super) fn lines(text: &str) -> String {
     Vec::from_iter(text.split('\n').map(line)).join("\n")
 }
 
-/// JSON indented, text as it is, anything else as hex. What was compressed is inflated.
+/// Decompresses a payload, then shows JSON indented, text unchanged and anything else as hex.
 pub(super) fn payload(envelope: &Envelope) -> String {
     let bytes = envelope
         .inflated(MAX_PAYLOAD_BYTES)
@@ -60,7 +60,7 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<serde_json::Value>(text).is_ok()
 }
 
-/// Changes white space only. Through `serde_json` an amount could lose digits, and a member that is there twice one value.
+/// Changes only whitespace. Parsing with `serde_json` could round numbers and drop duplicate keys.
 fn indented(json: &str) -> String {
     let (mut text, mut depth, mut characters) = (String::new(), 0_usize, json.chars().peekable());
     let new_line = |depth| format!("\n{}", "  ".repeat(depth));
@@ -136,7 +136,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     })
 }
 
-/// `5 min`: in the largest unit of which it has two.
+/// `5 min`: in the largest unit that gives a value of at least two.
 pub(super) fn span(time: Duration) -> String {
     let seconds = time.as_secs();
     let unit = [(86_400, "days"), (3600, "h"), (60, "min")]

@@ -4,14 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use super::format;
 
-/// How much of a text a list shows to people.
+/// How many characters of a cell a list shows.
 const MAX_TEXT_CHARS: usize = 200;
 
 pub(super) struct Table {
     pub(super) title: &'static str,
     pub(super) columns: &'static [&'static str],
     pub(super) rows: Vec<Vec<Cell>>,
-    /// What stands in its place without rows.
+    /// The text to show if there are no rows.
     pub(super) when_empty: &'static str,
 }
 
@@ -31,7 +31,7 @@ impl Table {
         }
     }
 
-    /// Whether a column is set flush right.
+    /// Returns `true` if a column should be right-aligned.
     pub(super) fn is_numeric(&self, column: usize) -> bool {
         let is_numeric = |row: &Vec<Cell>| {
             matches!(
@@ -48,7 +48,7 @@ pub(super) enum Cell {
     /// The id that an action takes.
     Id(i64),
     Text(String),
-    /// A word, and whether it is good news.
+    /// The name of a state, and whether the state is healthy.
     State(&'static str, bool),
     Number(u64),
     /// A count that stops at 100,000.
@@ -70,8 +70,8 @@ impl Cell {
         text.map_or(Self::Empty, Self::text)
     }
 
-    /// For people: all of it, on one line.
-    pub(super) fn shown(&self) -> String {
+    /// Returns the whole value as one line of text.
+    pub(super) fn to_text(&self) -> String {
         match self {
             Self::Empty => "-".to_owned(),
             Self::Id(id) => id.to_string(),
@@ -91,17 +91,17 @@ impl Cell {
         }
     }
 
-    /// For people, in a list.
-    pub(super) fn brief(&self) -> String {
-        let mut shown = self.shown();
+    /// Returns the text, truncated for a list.
+    pub(super) fn truncated(&self) -> String {
+        let mut shown = self.to_text();
         if let Some((end, _)) = shown.char_indices().nth(MAX_TEXT_CHARS) {
             shown.replace_range(end.., "…");
         }
         shown
     }
 
-    /// For programs: times in UTC by RFC 3339, spans in seconds.
-    pub(super) fn exact(&self) -> serde_json::Value {
+    /// Returns the value as JSON, with times in RFC 3339 (UTC) and durations in seconds.
+    pub(super) fn to_json(&self) -> serde_json::Value {
         match self {
             Self::Empty => ().into(),
             Self::Id(id) => (*id).into(),

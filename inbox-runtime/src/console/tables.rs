@@ -11,7 +11,7 @@ use crate::admin::{
     ProcessState, Status, StoredEntry, TableStats, Unfinished, WaitingEntry,
 };
 
-/// Growth is not told from less.
+/// The minimum age of a table's oldest row for a growth estimate.
 const MIN_SPAN: Duration = Duration::from_mins(10);
 
 pub(super) fn consumer_name(name: &str) -> &str {
@@ -249,7 +249,7 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
     )
 }
 
-/// What helps.
+/// Returns advice on how to resolve a dead letter.
 pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     use DeadLetterReason as R;
     match entry.reason.parse() {

@@ -1,4 +1,4 @@
-//! The program `inbox`. Outside semantic versioning as a library; its arguments, JSON and exit codes are inside.
+//! The `inbox` CLI. Semantic versioning covers its arguments, JSON output and exit codes, but not this module.
 
 mod arguments;
 mod output;

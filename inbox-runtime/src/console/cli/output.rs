@@ -8,11 +8,11 @@ use serde_json::{Map, Value};
 use crate::console::format::{line, lines, needs_escape};
 use crate::console::table::{Cell, Table};
 
-/// A column up to so wide is not wrapped.
+/// Columns up to this width are not wrapped.
 const NARROW: u16 = 24;
 
 pub(super) struct Output {
-    /// Gathers what is printed at the end; `None` for people.
+    /// Collects the JSON object that is printed at the end. `None` for text output.
     json: Option<Map<String, Value>>,
 }
 
@@ -23,14 +23,14 @@ impl Output {
         }
     }
 
-    /// For people only.
+    /// Prints a line, unless the output is JSON.
     pub(super) fn print(&self, text: &str) {
         if self.json.is_none() {
             write(format!("{}\n", lines(text)).as_bytes());
         }
     }
 
-    /// For programs only.
+    /// Adds a key to the JSON output.
     pub(super) fn value(&mut self, key: &str, value: impl Into<Value>) {
         if let Some(json) = &mut self.json {
             json.insert(key.to_owned(), value.into());
@@ -44,7 +44,7 @@ impl Output {
         );
         let mut grid = grid();
         grid.set_header(table.columns.iter().map(|column| column.to_uppercase()));
-        grid.add_rows(table.rows.iter().map(|row| row.iter().map(Cell::brief)));
+        grid.add_rows(table.rows.iter().map(|row| row.iter().map(Cell::truncated)));
         let widths = grid.column_max_content_widths();
         for (number, column) in grid.column_iter_mut().enumerate() {
             if table.is_numeric(number) {
@@ -60,7 +60,7 @@ impl Output {
         }
     }
 
-    /// A table of one row, with a line for each column.
+    /// Prints a table of one row, with a line for each column.
     pub(super) fn record(&mut self, key: &str, table: &Table) {
         for row in &table.rows {
             self.value(key, object(table, row));
@@ -70,7 +70,7 @@ impl Output {
                     .columns
                     .iter()
                     .zip(row)
-                    .map(|(column, cell)| [(*column).to_owned(), cell.shown()]),
+                    .map(|(column, cell)| [(*column).to_owned(), cell.to_text()]),
             );
             self.print(&format!("{}\n{}\n", table.title, grid.trim_fmt()));
         }
@@ -102,10 +102,10 @@ fn grid() -> comfy_table::Table {
 
 fn object(table: &Table, row: &[Cell]) -> Value {
     let keys = table.columns.iter().map(|column| column.replace(' ', "_"));
-    keys.zip(row.iter().map(Cell::exact)).collect()
+    keys.zip(row.iter().map(Cell::to_json)).collect()
 }
 
-/// A reader that has gone (`| head`) is no error.
+/// Writes to stdout, and ignores a closed pipe (`| head`).
 pub(super) fn write(bytes: &[u8]) {
     let _ = stdout().write_all(bytes).and_then(|()| stdout().flush());
 }
@@ -114,18 +114,18 @@ pub(super) fn print_error(text: &str) {
     let _ = writeln!(stderr(), "{}", line(text));
 }
 
-/// Asks the person at the terminal. A script has to say `--yes`.
+/// Asks for confirmation on the terminal. A script must pass `--yes`.
 pub(super) fn confirm(what: &str) -> bool {
     if !stdin().is_terminal() {
         print_error(&format!("This would {what}. Nothing was done: add --yes."));
         return false;
     }
-    let _ = write!(stderr(), "This will {}. Go on? [y/N] ", line(what));
+    let _ = write!(stderr(), "This will {}. Continue? [y/N] ", line(what));
     let mut answer = String::new();
-    let confirm = stdin().read_line(&mut answer).is_ok()
+    let is_confirmed = stdin().read_line(&mut answer).is_ok()
         && matches!(&*answer.trim().to_lowercase(), "y" | "yes");
-    if !confirm {
+    if !is_confirmed {
         print_error("Nothing was done.");
     }
-    confirm
+    is_confirmed
 }

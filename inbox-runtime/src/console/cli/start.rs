@@ -10,7 +10,7 @@ use super::output::{print_error, write};
 use super::run::run;
 use crate::db::InboxDatabase;
 
-/// What was asked for.
+/// The parsed command line.
 #[derive(Debug)]
 pub struct Command(Arguments);
 
@@ -24,7 +24,7 @@ pub enum Database {
 }
 
 impl Command {
-    /// Reads the command line. `Err`: all is said that there is to say.
+    /// Parses the command line. Returns `Err` with the exit code if nothing is left to run.
     pub fn from_arguments() -> Result<(Self, Database), ExitCode> {
         let arguments = Arguments::parse();
         if let CliCommand::Completions { shell } = arguments.command {
@@ -33,7 +33,7 @@ impl Command {
             write(&script);
             return Err(ExitCode::SUCCESS);
         }
-        // Never quoted, for it has the password.
+        // The URL contains the password, so errors must not quote it.
         let url = arguments.options.database_url.as_deref();
         let database = match url.and_then(|url| url.split(':').next()) {
             Some("postgres" | "postgresql") => Database::Postgres,
@@ -48,7 +48,7 @@ impl Command {
         Ok((Self(arguments), database))
     }
 
-    /// Does it.
+    /// Runs the command.
     pub async fn run<Db: InboxDatabase>(self) -> ExitCode {
         match run::<Db>(self.0.command, &self.0.options).await {
             Ok(true) => ExitCode::SUCCESS,

@@ -1,4 +1,4 @@
-//! What the views are made of. maud escapes every value.
+//! The HTML components of the views. maud escapes every value.
 
 use maud::{DOCTYPE, Markup, html};
 
@@ -12,7 +12,7 @@ const VIEWS: [(&str, &str); 4] = [
     ("outbox", "Outbox"),
 ];
 
-/// A whole page. The script renews the content of one that `is_live`.
+/// Renders a whole page. If `is_live` is set, a script refreshes its content.
 pub(super) fn frame(
     request: &PageRequest<'_>,
     title: &str,
@@ -53,7 +53,7 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
         @match cell {
             Cell::Empty => span.note { (text) },
             Cell::State(_, is_good) => span.state.good[*is_good].bad[!is_good] { (text) },
-            Cell::Time(_) => time title=[cell.exact().as_str()] { (text) },
+            Cell::Time(_) => time title=[cell.to_json().as_str()] { (text) },
             _ => (text),
         }
     }
@@ -88,7 +88,7 @@ pub(super) fn table(
                                         Cell::Id(id) if letters == Some(column) => {
                                             a href={ "?view=dead-letters&id=" (id) } { "#" (id) }
                                         }
-                                        _ => (cell(value, &value.brief())),
+                                        _ => (cell(value, &value.truncated())),
                                     }
                                 }
                             }

@@ -1,4 +1,4 @@
-//! What a request asks for, and the links to other things.
+//! Request parameters, links and error responses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 
 use crate::admin::{AdminError, DeadLetterState, Filter, UnknownReason};
 
-/// The parameters of the query, and over them those of a form. Empty ones are none.
+/// Query parameters, overridden by those of a form. Empty values are dropped.
 #[derive(Clone, Default)]
 pub(super) struct Params(BTreeMap<String, String>);
 

@@ -163,7 +163,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         let by = page_request
             .by
             .ok_or_else(|| forbidden("you may only read here"))?;
-        // What is done, and that it is meant, only the form can say: a link could bring it into the address.
+        // Only the form may name and confirm the action, because a link from another site could set query parameters.
         let mut form = ["token", "action", "target", "sure", "as_of"]
             .iter()
             .fold(page_request.params.clone(), |form, name| form.without(name));

@@ -1,4 +1,4 @@
-//! What is shown: each view as its title and its content.
+//! The views of the dashboard. Each returns its title and its content.
 
 use axum::http::StatusCode;
 use inbox_core::Envelope;
@@ -86,7 +86,7 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
         }
         div.tiles {
             @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {
-                a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.shown()) } " " (column) }
+                a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.to_text()) } " " (column) }
             }
         }
         h2 { (consumers.title) }
@@ -184,7 +184,7 @@ async fn dead_letter<Db: InboxDatabase>(
         }
         dl {
             @for (name, value) in facts.filter(|(_, value)| !matches!(value, Cell::Id(_) | Cell::Empty)) {
-                div { dt { (name) } dd { (cell(value, &value.shown())) } }
+                div { dt { (name) } dd { (cell(value, &value.to_text())) } }
             }
         }
         h2 { "Failure, with its causes" }
@@ -247,7 +247,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         }
         div.tiles {
             @for (state, count) in counts {
-                div.tile.bad[state == "dead" && count > 0] { strong { (Cell::Count(count).shown()) } " " (state) }
+                div.tile.bad[state == "dead" && count > 0] { strong { (Cell::Count(count).to_text()) } " " (state) }
             }
         }
         (table(&tables::outbox(&unsent), None, |row| {
