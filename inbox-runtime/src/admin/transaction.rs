@@ -31,7 +31,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             &'c &'a Db::Statements,
         ) -> BoxFuture<'c, sqlx::Result<T>>,
     ) -> Result<T, AdminError> {
-        Ok(read(&self.pool, self.statements(), queries).await?)
+        Ok(Box::pin(read(&self.pool, self.statements(), queries)).await?)
     }
 
     /// Runs queries on the table of stored messages.
@@ -80,27 +80,31 @@ impl<Db: InboxDatabase> Admin<Db> {
             &'s &'a (),
         ) -> BoxFuture<'s, Result<T, AdminError>>,
     ) -> Result<T, AdminError> {
-        let (mut kept, mut tries) = (None, 0);
-        let result = loop {
-            let mut session = reuse_or_open(&mut kept, &self.pool, &self.layout).await?;
-            let result = transaction(&mut session, &&()).await;
-            kept = rolled_back(session).await;
-            let source = match result {
-                Err(AdminError::Database(error))
-                    if Db::classify(&error) == ErrorClass::Transient =>
-                {
-                    Some(error)
+        // A session is large. Without the box, nested callers overflow the stack in debug builds.
+        Box::pin(async move {
+            let (mut kept, mut tries) = (None, 0);
+            let result = loop {
+                let mut session = reuse_or_open(&mut kept, &self.pool, &self.layout).await?;
+                let result = transaction(&mut session, &&()).await;
+                kept = rolled_back(session).await;
+                let source = match result {
+                    Err(AdminError::Database(error))
+                        if Db::classify(&error) == ErrorClass::Transient =>
+                    {
+                        Some(error)
+                    }
+                    Err(AdminError::Busy { source, .. }) => source,
+                    result => break result,
+                };
+                tries += 1;
+                if tries == MAX_TRIES {
+                    break Err(AdminError::busy(subject, source));
                 }
-                Err(AdminError::Busy { source, .. }) => source,
-                result => break result,
             };
-            tries += 1;
-            if tries == MAX_TRIES {
-                break Err(AdminError::busy(subject, source));
-            }
-        };
-        release(kept).await;
-        result
+            release(kept).await;
+            result
+        })
+        .await
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
