@@ -109,7 +109,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     replay_messages BIGINT,
     replay_position BIGINT,
     PRIMARY KEY (audit_id, messages_table),
-    KEY by_time (started_at)
+    KEY inbox_audit_started_at (started_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:

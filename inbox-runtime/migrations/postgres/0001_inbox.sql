@@ -89,7 +89,7 @@ CREATE INDEX inbox_messages_done_at ON inbox_messages (done_at) WHERE done_at IS
 CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
 
 -- Named locks. A transaction takes one by locking its row.
-CREATE TABLE inbox_locks (
+CREATE TABLE IF NOT EXISTS inbox_locks (
     name text COLLATE "C" NOT NULL PRIMARY KEY
 );
 
@@ -97,7 +97,7 @@ CREATE TABLE inbox_locks (
 --
 -- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
 -- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
-CREATE TABLE inbox_audit (
+CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        text COLLATE "C" NOT NULL,
     messages_table  text COLLATE "C" NOT NULL,
     actor           text NOT NULL,
@@ -112,7 +112,7 @@ CREATE TABLE inbox_audit (
     PRIMARY KEY (audit_id, messages_table)
 );
 
-CREATE INDEX inbox_audit_time ON inbox_audit (started_at);
+CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
 --
