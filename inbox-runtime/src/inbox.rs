@@ -13,9 +13,9 @@ use crate::db::{Ended, InboxDatabase};
 use crate::maintenance::{Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};
+use crate::outbox::Relay;
 use crate::process::{nack, run_store, run_worker};
 use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
-use crate::relay::Relay;
 
 /// A configured inbox, checked and ready to run.
 pub struct Inbox<Db: InboxDatabase> {

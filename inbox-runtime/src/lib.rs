@@ -108,11 +108,11 @@ mod inbox;
 mod maintenance;
 mod model;
 mod observe;
+pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
 mod receive;
-mod relay;
 mod signal;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -162,13 +162,6 @@ pub mod handler {
         Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase,
         Savepoint, SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
     };
-}
-
-/// Types for publishing through the outbox and for configuring its relay. See the [guide](guide::outbox).
-pub mod outbox {
-    pub use crate::model::RelayPolicy;
-    #[doc(inline)]
-    pub use inbox_core::{CAUSATION_ID, Publishing};
 }
 
 /// What a [`Monitor`] answers, and what carries traces.

@@ -19,8 +19,8 @@ use crate::model::{
 use crate::observe::{
     Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
 };
+use crate::outbox::Relay;
 use crate::receive::{BrokerReceiver, Poller, SourceChecks};
-use crate::relay::Relay;
 use crate::wait::{Delayed, Exclusive, InFlight, Queue};
 
 /// How long after a handler's time limit the server ends an idle transaction by itself.

@@ -10,7 +10,7 @@ use inbox_core::{Isolation, Publisher, Tables};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::pace::Pace;
+use super::schedule::Schedule;
 use super::send::Sender;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
 use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
@@ -22,7 +22,7 @@ use crate::wait::backoff;
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a shutdown waits for the last messages to go out. The next start sends the rest.
-const FAREWELL: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// So many polls apart the outbox is measured.
 const POLLS_PER_MEASURE: u32 = 5;
@@ -49,13 +49,13 @@ impl Relay {
         cx: Arc<Context<Db>>,
         handlers_ended: CancellationToken,
     ) {
-        let farewell = async {
+        let flush_timeout = async {
             handlers_ended.cancelled().await;
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
         tokio::select! {
             () = Task::new(&cx, self).serve(&handlers_ended) => {}
-            () = farewell => {}
+            () = flush_timeout => {}
             () = cx.cut_off.cancelled() => {}
         }
     }
@@ -70,7 +70,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     /// When the pool wants it back, and when it has been idle for long enough.
     pub(super) release_at: Option<Instant>,
     pub(super) idle_at: Instant,
-    pub(super) pace: Pace,
+    pub(super) schedule: Schedule,
     measure_at: Instant,
     /// How often the clock had jumped when dates were last corrected.
     redated: Option<u64>,
@@ -91,7 +91,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             idle_limit: STATEMENT_LIMIT,
         });
         Self {
-            pace: Pace::new(cx.settings.poll_interval, Instant::now()),
+            schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
             relay,
             begin: RoundBegin::new::<Db>(cx.layout.statements(), &begin),
@@ -116,7 +116,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             }
             ended.run_until_cancelled(self.wait_for_work()).await;
         }
-        self.pace.look_by(Instant::now());
+        self.schedule.poll_by(Instant::now());
         while failures == 0 && self.outages == 0 {
             self.try_work(&mut failures).await;
             match self.has_work() {
@@ -125,7 +125,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 false => self.wait_for_work().await,
             }
         }
-        self.rest().await;
+        self.release_session().await;
     }
 
     const fn has_work(&self) -> bool {
@@ -138,7 +138,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             .map_or(self.idle_at, |at| at.min(self.idle_at));
         loop {
             if release_at <= Instant::now() {
-                self.rest().await;
+                self.release_session().await;
             }
             if self.has_work() {
                 return;
@@ -146,15 +146,15 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             tokio::select! {
                 biased;
                 () = self.cx.backlog.published.notified() => self.has_pending = true,
-                () = self.relay.sender.until_answered() => self.has_due = true,
-                () = tokio::time::sleep_until(self.pace.look_at().into()) => return,
-                Ok(()) = self.relay.writes.changed() => self.has_pending = self.pace.note_write(Instant::now()),
+                () = self.relay.sender.wait_for_late_results() => self.has_due = true,
+                () = tokio::time::sleep_until(self.schedule.poll_at().into()) => return,
+                Ok(()) = self.relay.writes.changed() => self.has_pending = self.schedule.note_write(Instant::now()),
                 () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
             }
         }
     }
 
-    async fn rest(&mut self) {
+    async fn release_session(&mut self) {
         if let Some(session) = self.session.take() {
             let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
         }
@@ -182,13 +182,13 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             _ => self.cx.monitor.report_fault(what, text.as_str()),
         }
         *failures = failures.saturating_add(1);
-        self.pace.look_by(Instant::now());
+        self.schedule.poll_by(Instant::now());
         backoff::reconnect(*failures)
     }
 
     async fn work(&mut self) -> sqlx::Result<Duration> {
-        if self.pace.look_at() <= Instant::now() {
-            limited(STATEMENT_LIMIT, "the look at the outbox", self.look()).await?;
+        if self.schedule.poll_at() <= Instant::now() {
+            limited(STATEMENT_LIMIT, "the look at the outbox", self.poll()).await?;
         }
         if self.has_work() {
             return self.round().await;
@@ -197,21 +197,21 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     }
 
     /// With nothing to do that is one statement, which locks nothing and needs no session.
-    async fn look(&mut self) -> sqlx::Result<()> {
-        self.pace.note_look(Instant::now());
+    async fn poll(&mut self) -> sqlx::Result<()> {
+        self.schedule.note_poll(Instant::now());
         if let Some(mut session) = self.session.take() {
-            self.look_at(session.outbox()).await?;
+            self.poll_rows(session.outbox()).await?;
             self.session = Some(session);
         } else {
             let mut conn = ClosedUnlessDone::new(self.cx.pool.acquire().await?);
             let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.layout.statements());
-            self.look_at(rows).await?;
+            self.poll_rows(rows).await?;
             conn.done();
         }
         Ok(())
     }
 
-    async fn look_at(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
+    async fn poll_rows(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
         let cx = self.cx;
         let look = rows.look().await?;
         cx.clock.note(look.now);

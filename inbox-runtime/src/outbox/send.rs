@@ -17,24 +17,24 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::db::Unsent;
 
 /// How long a round waits for a wave, which is the first message of each line, and for how long it begins new ones.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call may take. Publishers give up sooner by themselves, and say why.
-const CALL_LIMIT: Duration = Duration::from_secs(10 * 60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// With so many late calls it is the broker that does not answer, and nothing more is sent.
-const MOST_LATE: usize = 64;
+const MAX_LATE_CALLS: usize = 64;
 
 /// For how long other relays leave a message to its late call. After a crash that is how long it waits.
-const LEFT_TO_ITS_CALL: Duration = Duration::from_secs(10);
+const LATE_CALL_LEASE: Duration = Duration::from_secs(10);
 
 /// A message, and what the publisher answered.
-pub(super) type Tried = (Unsent, Result<(), PublishError>);
+pub(super) type Attempt = (Unsent, Result<(), PublishError>);
 
 /// What became of the messages of a round.
 #[derive(Default)]
-pub(super) struct Sending {
-    pub(super) tried: Vec<Tried>,
+pub(super) struct SendReport {
+    pub(super) tried: Vec<Attempt>,
     /// Rows without an answer, and when to look at them again.
     pub(super) postponed: Vec<(i64, Duration)>,
 }
@@ -44,13 +44,13 @@ pub(super) struct Sender {
     publisher: Arc<dyn Publisher>,
     /// One for each destination at most.
     late: Vec<Call>,
-    answered: Vec<Tried>,
+    late_results: Vec<Attempt>,
 }
 
 struct Call {
     destination: String,
     rows: Vec<i64>,
-    task: AbortOnDropHandle<Vec<Tried>>,
+    task: AbortOnDropHandle<Vec<Attempt>>,
 }
 
 impl Sender {
@@ -58,40 +58,40 @@ impl Sender {
         Self {
             publisher,
             late: Vec::new(),
-            answered: Vec::new(),
+            late_results: Vec::new(),
         }
     }
 
     /// Leaves out what is behind a message that has failed or is postponed.
-    pub(super) async fn send(&mut self, messages: Vec<Unsent>) -> Sending {
-        let (began, mut lines, mut sending) = (Instant::now(), lines(messages), Sending::default());
-        while !lines.is_empty() && began.elapsed() < PATIENCE {
+    pub(super) async fn send(&mut self, messages: Vec<Unsent>) -> SendReport {
+        let (began, mut queues, mut sent) =
+            (Instant::now(), queues(messages), SendReport::default());
+        while !queues.is_empty() && began.elapsed() < WAVE_TIMEOUT {
             let (mut wave, mut behind) = (HashMap::<_, Vec<_>>::new(), HashMap::new());
-            for mut line in std::mem::take(&mut lines) {
-                let Some(first) = line.pop_front() else {
+            for mut queue in std::mem::take(&mut queues) {
+                let Some(first) = queue.pop_front() else {
                     continue;
                 };
                 if self.is_late(&first.destination) {
-                    sending.postponed.push((first.row, PATIENCE));
+                    sent.postponed.push((first.row, WAVE_TIMEOUT));
                 } else {
-                    behind.insert(first.row, line);
+                    behind.insert(first.row, queue);
                     wave.entry(first.destination.clone())
                         .or_default()
                         .push(first);
                 }
             }
-            for (message, answer) in self.send_wave(wave, &mut sending.postponed).await {
+            for (message, result) in self.send_wave(wave, &mut sent.postponed).await {
                 let rest = behind.remove(&message.row);
-                lines.extend(rest.filter(|rest| answer.is_ok() && !rest.is_empty()));
-                sending.tried.push((message, answer));
+                queues.extend(rest.filter(|rest| result.is_ok() && !rest.is_empty()));
+                sent.tried.push((message, result));
             }
         }
         // What it had no time for lines up, so that a slow key is out of the way of new messages.
-        let next = lines.iter().filter_map(VecDeque::front);
-        sending
-            .postponed
+        let next = queues.iter().filter_map(VecDeque::front);
+        sent.postponed
             .extend(next.map(|message| (message.row, Duration::ZERO)));
-        sending
+        sent
     }
 
     /// Calls all destinations at once.
@@ -99,7 +99,7 @@ impl Sender {
         &mut self,
         wave: HashMap<String, Vec<Unsent>>,
         postponed: &mut Vec<(i64, Duration)>,
-    ) -> Vec<Tried> {
+    ) -> Vec<Attempt> {
         let calls = Vec::from_iter(wave.into_iter().map(|(destination, messages)| {
             let rows = Vec::from_iter(messages.iter().map(|message| message.row));
             let call = call(Arc::clone(&self.publisher), destination.clone(), messages);
@@ -109,12 +109,12 @@ impl Sender {
                 task: AbortOnDropHandle::new(tokio::spawn(call)),
             }
         }));
-        let (deadline, mut tried) = (Instant::now() + PATIENCE, Vec::new());
+        let (deadline, mut tried) = (Instant::now() + WAVE_TIMEOUT, Vec::new());
         for mut call in calls {
-            if let Ok(answers) = timeout_at(deadline, &mut call.task).await {
-                tried.extend(answers.unwrap_or_default());
+            if let Ok(results) = timeout_at(deadline, &mut call.task).await {
+                tried.extend(results.unwrap_or_default());
             } else {
-                postponed.extend(call.rows.iter().map(|row| (*row, LEFT_TO_ITS_CALL)));
+                postponed.extend(call.rows.iter().map(|row| (*row, LATE_CALL_LEASE)));
                 self.late.push(call);
             }
         }
@@ -122,48 +122,49 @@ impl Sender {
     }
 
     fn is_late(&self, destination: &str) -> bool {
-        self.late.len() >= MOST_LATE || self.late.iter().any(|call| call.destination == destination)
+        self.late.len() >= MAX_LATE_CALLS
+            || self.late.iter().any(|call| call.destination == destination)
     }
 
     /// Whether no answer is still to come, or to be taken.
     pub(super) const fn is_idle(&self) -> bool {
-        self.late.is_empty() && self.answered.is_empty()
+        self.late.is_empty() && self.late_results.is_empty()
     }
 
-    /// Waits until there are [late answers](Self::take_late_answers). May be dropped.
-    pub(super) async fn until_answered(&mut self) {
+    /// Waits until there are [late answers](Self::take_late_results). May be dropped.
+    pub(super) async fn wait_for_late_results(&mut self) {
         if self.is_idle() {
             std::future::pending().await
         }
-        if self.answered.is_empty() {
-            let (answers, position, _) =
+        if self.late_results.is_empty() {
+            let (results, position, _) =
                 select_all(self.late.iter_mut().map(|call| &mut call.task)).await;
             self.late.swap_remove(position);
-            self.answered = answers.unwrap_or_default();
+            self.late_results = results.unwrap_or_default();
         }
     }
 
-    pub(super) fn take_late_answers(&mut self) -> Vec<Tried> {
-        let mut answers = Vec::new();
-        while self.until_answered().now_or_never().is_some() {
-            answers.append(&mut self.answered);
+    pub(super) fn take_late_results(&mut self) -> Vec<Attempt> {
+        let mut results = Vec::new();
+        while self.wait_for_late_results().now_or_never().is_some() {
+            results.append(&mut self.late_results);
         }
-        answers
+        results
     }
 }
 
 /// A line for each key, and one for each message without.
-fn lines(messages: Vec<Unsent>) -> Vec<VecDeque<Unsent>> {
-    let (mut lines, mut of_key) = (Vec::new(), HashMap::new());
+fn queues(messages: Vec<Unsent>) -> Vec<VecDeque<Unsent>> {
+    let (mut queues, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
-        let (new, key) = (lines.len(), message.key.clone());
-        let line = key.map_or(new, |key| *of_key.entry(key).or_insert(new));
-        if line == new {
-            lines.push(VecDeque::new());
+        let (new, key) = (queues.len(), message.key.clone());
+        let queue = key.map_or(new, |key| *of_key.entry(key).or_insert(new));
+        if queue == new {
+            queues.push(VecDeque::new());
         }
-        lines[line].push_back(message);
+        queues[queue].push_back(message);
     }
-    lines
+    queues
 }
 
 /// Has an answer for every message, whatever the publisher does.
@@ -171,7 +172,7 @@ async fn call(
     publisher: Arc<dyn Publisher>,
     destination: String,
     messages: Vec<Unsent>,
-) -> Vec<Tried> {
+) -> Vec<Attempt> {
     let readable = messages
         .iter()
         .filter_map(|message| message.envelope.as_ref().ok());
@@ -183,21 +184,21 @@ async fn call(
         .for_each(|envelope| envelope.published_at = now);
 
     let publishing = AssertUnwindSafe(publish(&*publisher, &destination, &envelopes));
-    let answers = timeout(CALL_LIMIT, publishing.catch_unwind()).await;
-    let mut answers = answers.into_iter().flatten().flatten();
-    let unanswered = || PublishError::Failed {
+    let results = timeout(CALL_TIMEOUT, publishing.catch_unwind()).await;
+    let mut results = results.into_iter().flatten().flatten();
+    let no_result = || PublishError::Failed {
         destination: destination.clone(),
-        source: format!("the publisher panicked, or gave no answer within {CALL_LIMIT:?}").into(),
+        source: format!("the publisher panicked, or gave no answer within {CALL_TIMEOUT:?}").into(),
     };
     Vec::from_iter(messages.into_iter().map(|message| {
-        let answer = match &message.envelope {
-            Ok(_) => answers.next().unwrap_or_else(|| Err(unanswered())),
+        let result = match &message.envelope {
+            Ok(_) => results.next().unwrap_or_else(|| Err(no_result())),
             Err(error) => Err(PublishError::Invalid {
                 destination: destination.clone(),
                 reason: error.to_string(),
             }),
         };
-        (message, answer)
+        (message, result)
     }))
 }
 
@@ -207,11 +208,11 @@ async fn publish(
     destination: &str,
     envelopes: &[Envelope],
 ) -> Vec<Result<(), PublishError>> {
-    let mut answers = publisher.publish_all(destination, envelopes).await;
-    for (envelope, answer) in envelopes.iter().zip(&mut answers) {
-        if envelopes.len() > 1 && matches!(answer, Err(PublishError::Invalid { .. })) {
-            *answer = publisher.publish(destination, envelope).await;
+    let mut results = publisher.publish_all(destination, envelopes).await;
+    for (envelope, result) in envelopes.iter().zip(&mut results) {
+        if envelopes.len() > 1 && matches!(result, Err(PublishError::Invalid { .. })) {
+            *result = publisher.publish(destination, envelope).await;
         }
     }
-    answers
+    results
 }

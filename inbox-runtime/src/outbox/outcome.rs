@@ -1,19 +1,19 @@
-//! What the publisher's answer means for a message: the table in the documentation of [`RelayPolicy`].
+//! Maps the publisher's result to the outcome of a message, as the documentation of [`RelayPolicy`] describes.
 
 use std::time::Duration;
 
 use inbox_core::{OnDeadLetter, PublishError};
 
-use super::send::Tried;
+use super::send::Attempt;
 use crate::db::{FailureText, Fate, InboxDatabase};
 use crate::model::{Context, RelayPolicy};
 use crate::observe::{RelayTracker, Step};
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);
-const LONGEST_DELAY: Duration = Duration::from_secs(10);
+const MAX_DELAY: Duration = Duration::from_secs(10);
 
-pub(super) fn fate((message, answer): &Tried, policy: &RelayPolicy) -> Fate {
-    let Err(error) = answer else {
+pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> Fate {
+    let Err(error) = result else {
         return Fate::Sent;
     };
     let failure = FailureText::of_error(error);
@@ -28,7 +28,7 @@ pub(super) fn fate((message, answer): &Tried, policy: &RelayPolicy) -> Fate {
     let after = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(message.attempts));
     Fate::Retry {
         failure,
-        after: after.min(LONGEST_DELAY),
+        after: after.min(MAX_DELAY),
         is_unroutable,
     }
 }
@@ -37,14 +37,14 @@ pub(super) fn fate((message, answer): &Tried, policy: &RelayPolicy) -> Fate {
 pub(super) fn report<Db: InboxDatabase>(
     cx: &Context<Db>,
     watch: &RelayTracker,
-    tried: &[Tried],
-    fates: &[(i64, Fate)],
+    tried: &[Attempt],
+    outcomes: &[(i64, Fate)],
 ) {
     let (mut sent, mut retried) = (0, Vec::new());
-    for ((message, answer), (_, fate)) in tried.iter().zip(fates) {
+    for ((message, result), (_, outcome)) in tried.iter().zip(outcomes) {
         let envelope = message.envelope.as_ref().ok();
         let message_id = envelope.and_then(|envelope| envelope.id.as_deref());
-        match (answer, fate) {
+        match (result, outcome) {
             (Ok(()), _) => {
                 sent += 1;
                 cx.hook
@@ -68,7 +68,7 @@ pub(super) fn report<Db: InboxDatabase>(
         );
     }
     watch.count(sent, tried.len() - sent);
-    match tried.iter().find_map(|(_, answer)| outage(answer)) {
+    match tried.iter().find_map(|(_, result)| outage(result)) {
         Some(error) if sent == 0 => watch.broker.record_down(error),
         _ if tried.is_empty() => {}
         _ => watch.broker.record_up(),
@@ -76,7 +76,7 @@ pub(super) fn report<Db: InboxDatabase>(
 }
 
 /// The error, if it says that the broker was not reached.
-pub(super) fn outage(answer: &Result<(), PublishError>) -> Option<&PublishError> {
-    let error = answer.as_ref().err();
+pub(super) fn outage(result: &Result<(), PublishError>) -> Option<&PublishError> {
+    let error = result.as_ref().err();
     error.filter(|error| matches!(error, PublishError::Failed { .. }))
 }

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use inbox_core::__private::ErrorClass;
 
-use super::fate::{fate, outage, report};
-use super::pace::linger;
-use super::send::{Sending, Tried};
+use super::outcome::{outage, outcome_of, report};
+use super::schedule::linger;
+use super::send::{Attempt, SendReport};
 use super::task::Task;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::db::{Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
@@ -36,10 +36,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             locked => locked?,
         }
         // They have a round of their own, so that the next does not take their messages again.
-        let tried = self.relay.sender.take_late_answers();
+        let tried = self.relay.sender.take_late_results();
         if !tried.is_empty() {
             let (round, postponed) = (Round::default(), Vec::new());
-            self.end(session, &round, &Sending { tried, postponed })
+            self.end(session, &round, &SendReport { tried, postponed })
                 .await?;
             self.has_due = true;
             return Ok(Duration::ZERO);
@@ -48,13 +48,13 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let reading = async { session.outbox().take(self.has_due).await };
         let (mut round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
         let taken = messages.len();
-        let sending = self.send(&mut session, &mut round, messages).await?;
-        let has_advanced = self.end(session, &round, &sending).await?;
+        let sent = self.send(&mut session, &mut round, messages).await?;
+        let has_advanced = self.end(session, &round, &sent).await?;
 
-        let has_more = round.is_full || sending.tried.len() + sending.postponed.len() < taken;
+        let has_more = round.is_full || sent.tried.len() + sent.postponed.len() < taken;
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
-        Ok(self.pause_after(&round, &sending))
+        Ok(self.pause_after(&round, &sent))
     }
 
     /// In a backlog that flows, the rows are marked meanwhile. Elsewhere that would gain little, or be taken back.
@@ -63,7 +63,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         session: &mut Session<Db>,
         round: &mut Round,
         messages: Vec<Unsent>,
-    ) -> sqlx::Result<Sending> {
+    ) -> sqlx::Result<SendReport> {
         let marks_ahead = Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all;
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
         let taken = rows.len();
@@ -74,15 +74,19 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             Ok(())
         };
         let marking = limited(STATEMENT_LIMIT, "marking what is sent", marking);
-        let (sending, marked) = tokio::join!(self.relay.sender.send(messages), marking);
-        let confirmed = sending.tried.iter().filter(|(_, answer)| answer.is_ok());
+        let (sent, marked) = tokio::join!(self.relay.sender.send(messages), marking);
+        let confirmed = sent.tried.iter().filter(|(_, result)| result.is_ok());
         self.has_sent_all = confirmed.count() == taken;
-        marked.map(|()| sending)
+        marked.map(|()| sent)
     }
 
-    fn pause_after(&mut self, round: &Round, Sending { tried, postponed }: &Sending) -> Duration {
-        let has_sent = tried.iter().any(|(_, answer)| answer.is_ok());
-        let mut unreached = tried.iter().filter(|(_, answer)| outage(answer).is_some());
+    fn pause_after(
+        &mut self,
+        round: &Round,
+        SendReport { tried, postponed }: &SendReport,
+    ) -> Duration {
+        let has_sent = tried.iter().any(|(_, result)| result.is_ok());
+        let mut unreached = tried.iter().filter(|(_, result)| outage(result).is_some());
         // A few retries are no load. And new messages pass only once, with others behind them that may have a way.
         let is_out = match round.is_full {
             true => !round.has_more_new && (unreached.next().is_some() || !postponed.is_empty()),
@@ -120,20 +124,20 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         mut session: Session<Db>,
         round: &Round,
-        sending: &Sending,
+        sent: &SendReport,
     ) -> sqlx::Result<bool> {
         let policy = &self.cx.settings.relay;
-        let judge = |tried: &Tried| (tried.0.row, fate(tried, policy));
-        let mut fates = Vec::from_iter(sending.tried.iter().map(judge));
-        report(self.cx, &self.relay.watch, &sending.tried, &fates);
-        let postponed = sending.postponed.iter();
-        fates.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
-        let has_advanced = self.record(&mut session, round, &fates).await?;
+        let classify = |tried: &Attempt| (tried.0.row, outcome_of(tried, policy));
+        let mut outcomes = Vec::from_iter(sent.tried.iter().map(classify));
+        report(self.cx, &self.relay.watch, &sent.tried, &outcomes);
+        let postponed = sent.postponed.iter();
+        outcomes.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
+        let has_advanced = self.record(&mut session, round, &outcomes).await?;
         self.keep(session);
         let now = Instant::now();
-        for (_, fate) in fates {
-            if let Fate::Retry { after, .. } | Fate::Postponed { after } = fate {
-                self.pace.note_due(now + after);
+        for (_, outcome) in outcomes {
+            if let Fate::Retry { after, .. } | Fate::Postponed { after } = outcome {
+                self.schedule.note_due(now + after);
             }
         }
         Ok(has_advanced)
@@ -143,18 +147,18 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
         round: &Round,
-        fates: &[(i64, Fate)],
+        outcomes: &[(i64, Fate)],
     ) -> sqlx::Result<bool> {
         let _turn = self.cx.turn_to_write().await;
         let recording = async {
             let mut has_advanced = false;
-            if fates.is_empty() && !round.lines_up() {
+            if outcomes.is_empty() && !round.lines_up() {
                 session.roll_back().await?;
             } else {
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
                 }
-                has_advanced = session.outbox().record(round, fates).await?;
+                has_advanced = session.outbox().record(round, outcomes).await?;
                 session.commit().await?;
             }
             session.clean_up().await?;

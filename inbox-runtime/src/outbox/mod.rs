@@ -1,0 +1,13 @@
+//! Types for publishing through the outbox and for configuring its relay. See the [guide](crate::guide::outbox).
+
+// The relay takes messages from the outbox, sends them, and records the outcomes. `db/outbox` keeps them in order.
+mod outcome;
+mod round;
+mod schedule;
+mod send;
+mod task;
+
+pub use crate::model::RelayPolicy;
+#[doc(inline)]
+pub use inbox_core::{CAUSATION_ID, Publishing};
+pub(crate) use task::Relay;
