@@ -3,7 +3,9 @@
 use std::env;
 
 use inbox_runtime::brokers::{QueueKind, RabbitMq};
-use inbox_runtime::{HandlerError, Inbox, LOG_FILTER, Tx, inbox_handler, shutdown_signal};
+use inbox_runtime::{
+    HandlerError, Inbox, InboxBuilder, LOG_FILTER, Tx, inbox_handler, shutdown_signal,
+};
 use sqlx::{PgPool, Postgres};
 
 const TABLES: &str = "CREATE TABLE IF NOT EXISTS charges (account text, cents bigint)";
@@ -25,6 +27,12 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
     Ok(())
 }
 
+fn configure(pool: PgPool, broker: &RabbitMq) -> InboxBuilder<Postgres> {
+    Inbox::builder(pool)
+        .source("orders", broker.queue("orders").declare(QueueKind::Quorum))
+        .register(charge::handler())
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let filter = env::var("RUST_LOG").unwrap_or(LOG_FILTER.into());
@@ -33,9 +41,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     sqlx::raw_sql(TABLES).execute(&pool).await?;
     let broker = RabbitMq::new(env::var("AMQP_URL").or(Err("set AMQP_URL"))?);
 
-    Inbox::builder(pool)
-        .source("orders", broker.queue("orders").declare(QueueKind::Quorum))
-        .register(charge::handler())
+    configure(pool, &broker)
         .migrate_on_start()
         .build()
         .await? // lists every configuration problem at once, before the first message

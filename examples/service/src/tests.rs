@@ -17,3 +17,15 @@ async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
     inbox.checks(order, charges).all().await;
     Ok(())
 }
+
+// Fails if a consumer is renamed, or if its subscriptions or id rules change.
+#[tokio::test]
+async fn the_manifest_is_unchanged() -> sqlx::Result<()> {
+    let pool = PgPool::connect_lazy("postgres://unused")?;
+    assert_eq!(
+        configure(pool, &RabbitMq::new("amqp://unused")).manifest(),
+        "consumer=billing source=orders type=OrderPlaced \
+         id=cloudevents,property,header:message-id,header:x-message-id\n"
+    );
+    Ok(())
+}

@@ -96,6 +96,17 @@ pub enum IdSource {
     Header(String),
 }
 
+/// Formats the place as the manifest shows it: `header:message-id`.
+impl fmt::Display for IdSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Property => f.write_str("property"),
+            Self::CloudEvents => f.write_str("cloudevents"),
+            Self::Header(name) => write!(f, "header:{name}"),
+        }
+    }
+}
+
 /// Why a header or property of this name cannot identify a message, if it cannot: brokers and proxies set it
 /// anew for each delivery, attempt or copy.
 #[must_use]

@@ -33,5 +33,6 @@ pub use crate::db::{
     StoredEntry, Unfinished, UnknownReason, WaitingEntry,
 };
 pub use crate::maintenance::reports::MessageCounts;
+pub use crate::model::Subscription;
 #[doc(inline)]
 pub use inbox_core::InvalidDocument;

@@ -1,13 +1,13 @@
 //! The status of all processes, built from their reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{Admin, AdminError};
 use crate::db::{Filed, InboxDatabase, Report, ReportRows, SurveyRows, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
-use crate::model::list;
+use crate::model::Subscription;
 
 /// How many minutes of history a status has.
 const MINUTES: usize = 60;
@@ -25,8 +25,9 @@ const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 pub struct Status {
     /// The problems that need an operator's attention, one sentence each.
     pub alerts: Vec<String>,
-    /// Observations that may indicate a wrong type, source or queue name.
-    pub hints: Vec<String>,
+    /// The subscriptions for which no running process has received a message since it started. That is normal for a
+    /// rare type, but may also indicate a wrong `on`, `from` or queue name.
+    pub unused_subscriptions: Vec<Subscription>,
     /// The current number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
     /// The consumers that reported in the last hour. Messages without a handler are counted under an empty name.
@@ -47,8 +48,6 @@ pub struct ConsumerStatus {
     pub per_second: f64,
     /// The counts for each of the last 60 minutes. The last one is the current minute.
     pub minutes: [MessageCounts; MINUTES],
-    /// Whether the running processes have had no message. Messages from before a deploy do not count.
-    is_idle: bool,
 }
 
 impl ConsumerStatus {
@@ -124,7 +123,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         });
         let mut status = Status {
             alerts: Vec::new(),
-            hints: Vec::new(),
+            unused_subscriptions: Vec::new(),
             unfinished: counting.await?,
             consumers: BTreeMap::new(),
             processes: Vec::new(),
@@ -132,7 +131,6 @@ impl<Db: InboxDatabase> Admin<Db> {
         };
         status.add_reports(self.reports(u32::MAX).await?, now);
         status.alerts = status.find_alerts();
-        status.hints = status.find_hints();
         Ok(status)
     }
 
@@ -192,7 +190,7 @@ impl Status {
     /// Adds up `reports`, which must be sorted newest first.
     fn add_reports(&mut self, reports: Vec<Filed<ProcessReport>>, now: SystemTime) {
         let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
-        let mut states = BTreeMap::new();
+        let (mut states, mut is_used) = (BTreeMap::new(), BTreeMap::new());
         for Filed { report, written_at } in reports {
             let ago = usize::try_from(this_minute.saturating_sub(report.minute));
             let Some(minute) = ago.ok().and_then(|ago| (MINUTES - 1).checked_sub(ago)) else {
@@ -218,13 +216,16 @@ impl Status {
                         processes: 0,
                         per_second: 0.0,
                         minutes: [MessageCounts::default(); MINUTES],
-                        is_idle: true,
                     });
-                consumer.is_idle &= *counts == MessageCounts::default() || !is_running;
                 consumer.minutes[minute].add(*counts);
                 if is_latest && is_running {
                     consumer.processes += 1;
                     consumer.per_second += report.rates.get(name).unwrap_or(&0.0);
+                }
+            }
+            if is_latest && is_running {
+                for (subscription, deliveries) in report.subscriptions {
+                    *is_used.entry(subscription).or_insert(false) |= deliveries > 0;
                 }
             }
             if is_latest && (is_running || age < MAX_AGE) {
@@ -243,6 +244,8 @@ impl Status {
                 });
             }
         }
+        is_used.retain(|_, is_used| !*is_used);
+        self.unused_subscriptions = is_used.into_keys().collect();
         self.processes
             .sort_by_key(|process| (process.state != ProcessState::Running, process.name.clone()));
         self.consumers
@@ -255,27 +258,6 @@ impl Status {
             .filter(|process| process.state == ProcessState::Running)
     }
 
-    /// Returns the names of the consumers that meet a condition.
-    fn consumers_where(&self, condition: fn(&ConsumerStatus) -> bool) -> BTreeSet<&str> {
-        let matching = self
-            .consumers
-            .iter()
-            .filter(|(name, consumer)| !name.is_empty() && condition(consumer));
-        matching.map(|(name, _)| name.as_str()).collect()
-    }
-
-    fn find_hints(&self) -> Vec<String> {
-        let idle = self.consumers_where(|consumer| consumer.processes > 0 && consumer.is_idle);
-        // An alert, such as a source that is down, already explains an idle consumer.
-        if idle.is_empty() || self.running().any(|process| !process.alerts.is_empty()) {
-            return Vec::new();
-        }
-        vec![format!(
-            "No message since the start, or for an hour: {}. If there should be some, check `on`, `from` and the name of the queue.",
-            list(idle.into_iter())
-        )]
-    }
-
     fn find_alerts(&self) -> Vec<String> {
         let mut alerts = Vec::new();
         for process in self.running() {
@@ -286,7 +268,8 @@ impl Status {
                     .map(|alert| format!("{}: {alert}", process.name)),
             );
         }
-        for name in self.consumers_where(|consumer| consumer.processes == 0) {
+        let named = self.consumers.iter().filter(|(name, _)| !name.is_empty());
+        for (name, _) in named.filter(|(_, consumer)| consumer.processes == 0) {
             alerts.push(format!(
                 "no process runs the consumer `{name}` anymore; if that is intended, this alert ends after an hour"
             ));

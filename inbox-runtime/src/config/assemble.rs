@@ -14,7 +14,7 @@ use crate::inbox::Inbox;
 use crate::maintenance::{Purge, Reporter, Retentions};
 use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Registered, Route, Sharing, SharingLimits,
-    UNROUTED_LANE, listens_to,
+    SubscriptionCounter, UNROUTED_LANE, listens_to,
 };
 use crate::observe::{
     Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
@@ -113,8 +113,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
     });
     let retentions = Retentions::of(&cx.settings, !receivers.is_empty(), relay.is_some());
     let interval = cx.settings.report_interval;
-    let reporter =
-        interval.map(|interval| Reporter::new(Arc::clone(&cx), interval, retentions.clone()));
+    let reporter = interval.map(|interval| {
+        Reporter::new(
+            Arc::clone(&cx),
+            interval,
+            retentions.clone(),
+            any_source.handlers.clone(),
+        )
+    });
     let purge = cx
         .settings
         .retention
@@ -202,6 +208,16 @@ fn register<Db: InboxDatabase>(
         attempts: spec
             .max_attempts
             .map_or(Attempts::ForADay, Attempts::AtMost),
+        subscriptions: config
+            .routing_entries(&spec)
+            .into_iter()
+            // Without an id rule, this process receives no deliveries for it.
+            .filter(|entry| entry.id_rule.is_some())
+            .map(|entry| SubscriptionCounter {
+                subscription: entry.subscription,
+                deliveries: 0.into(),
+            })
+            .collect(),
         first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE

@@ -48,6 +48,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     }
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
+            for entry in config.routing_table() {
+                tracing::info!("subscription: {entry}");
+            }
             let layout = Layout::new(inspection.statements).publishing(
                 config.publishers.first().cloned(),
                 inspection.largest_payload.0,

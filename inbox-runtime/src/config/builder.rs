@@ -359,6 +359,34 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Returns the consumers, their subscriptions and their id rules as text, for a snapshot test.
+    ///
+    /// Renaming a consumer or changing an id rule makes every message new to that consumer, so a redelivery would be
+    /// applied twice. Dropping a subscription makes it miss messages. A [snapshot test](crate::guide::testing#the-manifest)
+    /// shows these changes in code review.
+    ///
+    /// The text has one line per subscription. It is sorted, contains no Rust paths, and needs no connection to the
+    /// database or a broker. `id` lists the places that may hold a message's id, in the order in which they are tried.
+    /// `*` matches any value.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{InboxBuilder, InboxDatabase};
+    /// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) {
+    /// assert_eq!(
+    ///     builder.manifest(),
+    ///     "consumer=audit source=orders type=* id=cloudevents,property scope=eu\n\
+    ///      consumer=billing source=orders type=OrderPlaced id=payload:/order_id scope=eu\n",
+    /// );
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn manifest(&self) -> String {
+        let entries = self.config.routing_table().into_iter();
+        entries.map(|entry| entry.to_string() + "\n").collect()
+    }
+
     /// Checks everything and makes the inbox. Messages are taken only by [`Inbox::run_until`].
     ///
     /// # Errors

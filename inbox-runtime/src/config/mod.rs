@@ -6,6 +6,7 @@ mod builder;
 mod checks;
 #[cfg(feature = "testing")]
 mod for_test;
+mod manifest;
 mod values;
 
 pub use build::BuildError;

@@ -78,6 +78,22 @@ pub(super) fn consumers(status: &Status) -> Table {
     )
 }
 
+pub(super) fn unused_subscriptions(status: &Status) -> Table {
+    let or_any = |name: &Option<String>| Cell::text(name.as_deref().unwrap_or("*"));
+    Table::new(
+        "Subscriptions without messages since the running processes started",
+        "None.",
+        &["consumer", "source", "type"],
+        status.unused_subscriptions.iter().map(|unused| {
+            [
+                Cell::text(&unused.consumer),
+                or_any(&unused.source),
+                or_any(&unused.message_type),
+            ]
+        }),
+    )
+}
+
 pub(super) fn processes(status: &Status) -> Table {
     Table::new(
         "Processes",

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use inbox_core::__private::ErrorClass;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::reports::{MessageCounts, ProcessReport, Retentions, TablesReport};
 use crate::connection::{Checkout, limited};
 use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
-use crate::model::{Context, MAX_RETENTION};
+use crate::model::{Context, MAX_RETENTION, Registered};
 use crate::observe::{Condition, Counts, record_table_stats};
 
 /// How long a minute's figures are kept.
@@ -33,6 +34,7 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     retentions: Retentions,
+    handlers: Vec<Arc<Registered<Db>>>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
@@ -40,11 +42,17 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Reporter<Db> {
-    pub(crate) fn new(cx: Arc<Context<Db>>, interval: Duration, retentions: Retentions) -> Self {
+    pub(crate) fn new(
+        cx: Arc<Context<Db>>,
+        interval: Duration,
+        retentions: Retentions,
+        handlers: Vec<Arc<Registered<Db>>>,
+    ) -> Self {
         Self {
             cx,
             interval,
             retentions,
+            handlers,
             report: ProcessReport {
                 process: process_name(),
                 ..ProcessReport::default()
@@ -128,7 +136,11 @@ impl<Db: InboxDatabase> Reporter<Db> {
             report.rates.insert(name.clone(), rate);
         }
         let sources = health.sources.iter();
+        let counters = self.handlers.iter().flat_map(|one| &one.subscriptions);
         ProcessReport {
+            subscriptions: counters
+                .map(|one| (one.subscription.clone(), one.deliveries.load(Relaxed)))
+                .collect(),
             minute,
             next_in,
             sources: sources

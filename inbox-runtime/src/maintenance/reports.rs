@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Expiring, Filed, Report, TableSize, Unfinished};
-use crate::model::Settings;
+use crate::model::{Settings, Subscription};
 use crate::observe::Counts;
 
 /// One process in one minute.
@@ -26,6 +26,8 @@ pub(crate) struct ProcessReport {
     pub(crate) consumers: BTreeMap<String, MessageCounts>,
     /// How many each consumer has processed in a second, since the report before.
     pub(crate) rates: BTreeMap<String, f64>,
+    /// The number of deliveries for each subscription since the process started.
+    pub(crate) subscriptions: Vec<(Subscription, u64)>,
 }
 
 impl Report for ProcessReport {

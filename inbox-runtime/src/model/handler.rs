@@ -1,5 +1,6 @@
 //! A registered handler, with what was prepared for it at the start.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
 
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec};
@@ -7,6 +8,7 @@ use inbox_core::{ConsumerName, HandlerOn, HandlerSpec};
 use super::attempts::Attempts;
 use super::retry::RetryPolicy;
 use super::sharing::Sharing;
+use super::subscription::SubscriptionCounter;
 use crate::db::InboxDatabase;
 use crate::observe::Counters;
 
@@ -24,8 +26,19 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) attempts: Attempts,
     pub(crate) sharing: Sharing,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) subscriptions: Vec<SubscriptionCounter>,
     /// For the warning that its `order_by` has found nothing.
     pub(crate) first_without_key: Once,
+}
+
+impl<Db: InboxDatabase> Registered<Db> {
+    /// Counts a delivery for the subscription that it matches.
+    pub(crate) fn count_delivery(&self, source: &str, type_name: Option<&str>) {
+        let mut counters = self.subscriptions.iter();
+        if let Some(counter) = counters.find(|one| one.subscription.matches(source, type_name)) {
+            counter.deliveries.fetch_add(1, Relaxed);
+        }
+    }
 }
 
 /// The one handler of a message that waited in the database for a consumer. Its source only decides among several,

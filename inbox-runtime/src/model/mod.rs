@@ -13,6 +13,7 @@ mod retry;
 mod route;
 mod settings;
 mod sharing;
+mod subscription;
 mod wording;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS, Spent};
@@ -29,4 +30,6 @@ pub use retry::RetryPolicy;
 pub(crate) use route::Route;
 pub(crate) use settings::Settings;
 pub(crate) use sharing::{Sharing, SharingLimits};
+pub use subscription::Subscription;
+pub(crate) use subscription::{IdRule, RoutingEntry, SubscriptionCounter};
 pub(crate) use wording::{in_words, list, out_of_range, place};

@@ -79,6 +79,11 @@ fn parts<Db: InboxDatabase>(
     if parts.is_empty() {
         return smallvec![Err(without_handler(route, envelope, stored))];
     }
+    if stored.is_none() {
+        for handler in parts.iter().flatten() {
+            handler.count_delivery(&route.source, type_name);
+        }
+    }
     parts
 }
 

@@ -71,7 +71,7 @@ on_each_database! {
             assert_eq!(status["unfinished"][name], count, "{name}: {status}");
         }
         assert_eq!(status["processes"][0]["sources_up"], "bills, orders");
-        assert!(!inbox(url, "status", 1).await.contains("`billing`."), "it is not quiet");
+        assert_eq!(status["unused_subscriptions"], json!([]));
 
         let hostile = scene.id("inbox_dead_letters WHERE length(message_id) > 9").await;
         for arguments in ["dead-letters list".to_owned(), format!("dead-letters show {hostile}")] {
@@ -155,7 +155,8 @@ on_each_database! {
         let running = Running::start(keeper.build().await.unwrap());
         eventually("its retention is stored", || async { command(url, "purge --yes").output().await.unwrap().status.success() }).await;
         // Its predecessor's messages do not count.
-        assert!(inbox(url, "status", 1).await.contains("No message since the start, or for an hour: `billing`."));
+        let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
+        eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
         running.stop().await;
         let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
         assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);

@@ -261,12 +261,13 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         alerts
             .iter()
             .for_each(|alert| output.print(&format!(" - {}", format::line(alert))));
-        for hint in &status.hints {
-            output.print(&format::line(hint));
-        }
         output.print("");
         output.record("unfinished", &tables::unfinished(unfinished));
         output.list("consumers", &tables::consumers(&status));
+        output.list(
+            "unused_subscriptions",
+            &tables::unused_subscriptions(&status),
+        );
         output.list("processes", &tables::processes(&status));
         output.list(
             "audit_log",

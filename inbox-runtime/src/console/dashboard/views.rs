@@ -81,9 +81,6 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
                 ul { @for alert in alerts { li { (line(alert)) } } }
             }
         }
-        @for hint in &status.hints {
-            p.banner { (line(hint)) }
-        }
         div.tiles {
             @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {
                 a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.to_text()) } " " (column) }
@@ -92,6 +89,7 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
         h2 { (consumers.title) }
         (table(&consumers, None, |row| chart(&charts[row].minutes)))
         @if !charts.is_empty() { (legend()) }
+        (section(&tables::unused_subscriptions(&status)))
         (section(&tables::processes(&status)))
         (section(&tables::table_stats(&status.tables)))
         (section(&tables::audit_log(&audit_log)))

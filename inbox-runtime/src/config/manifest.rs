@@ -1,0 +1,50 @@
+//! Derives the routing table from the configuration.
+
+use std::collections::BTreeSet;
+
+use inbox_core::HandlerSpec;
+
+use super::values::Config;
+use crate::db::InboxDatabase;
+use crate::model::{IdRule, RoutingEntry, Subscription, listens_to};
+
+impl<Db: InboxDatabase> Config<Db> {
+    pub(super) fn routing_table(&self) -> BTreeSet<RoutingEntry> {
+        self.specs()
+            .flat_map(|spec| self.routing_entries(&spec))
+            .collect()
+    }
+
+    /// Returns one entry for each combination of a source and a type that a handler takes.
+    pub(super) fn routing_entries(&self, spec: &HandlerSpec) -> Vec<RoutingEntry> {
+        let mut sources = Vec::new();
+        for (name, source) in &self.sources {
+            if listens_to(spec, name) {
+                let scope = self.scope_of(name, &**source);
+                let rule = IdRule::new(spec.id, &source.id_sources(), scope);
+                sources.push((Some(name.clone()), Some(rule)));
+            }
+        }
+        if sources.is_empty() {
+            let rule = (!spec.is_stored()).then(|| IdRule::new(spec.id, &[], None));
+            sources.extend(names_or_any(spec.from).map(|name| (name, rule.clone())));
+        }
+        let mut entries = Vec::new();
+        for (source, id_rule) in sources {
+            entries.extend(names_or_any(spec.on).map(|message_type| RoutingEntry {
+                subscription: Subscription {
+                    consumer: spec.consumer.to_owned(),
+                    source: source.clone(),
+                    message_type,
+                },
+                id_rule: id_rule.clone(),
+            }));
+        }
+        entries
+    }
+}
+
+fn names_or_any(names: &[&str]) -> impl Iterator<Item = Option<String>> {
+    let named = names.iter().map(|name| Some((*name).to_owned()));
+    named.chain(names.is_empty().then_some(None))
+}

@@ -1,0 +1,104 @@
+//! The routing table: which consumer takes which messages, and how it identifies them.
+
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+
+use inbox_core::{IdFrom, IdSource};
+use serde::{Deserialize, Serialize};
+
+/// One message type from one source, for one consumer.
+// Other versions read this from the database, so fields may only be added.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Subscription {
+    /// The consumer's name.
+    pub consumer: String,
+    /// The source's name, or `None` in an inbox without sources.
+    pub source: Option<String>,
+    /// The message type, or `None` for all types.
+    #[serde(rename = "type")]
+    pub message_type: Option<String>,
+}
+
+impl Subscription {
+    pub(crate) fn matches(&self, source: &str, message_type: Option<&str>) -> bool {
+        self.source.as_deref().is_none_or(|own| own == source)
+            && (self.message_type.is_none() || self.message_type.as_deref() == message_type)
+    }
+}
+
+/// Everything that determines the id under which a message is claimed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct IdRule {
+    /// The places that may hold the id, in the order in which they are tried.
+    id: String,
+    scope: Option<String>,
+}
+
+impl IdRule {
+    /// Combines a handler's `id` option with its source's places and scope. The text is recorded per consumer, so
+    /// its format must not change.
+    pub(crate) fn new(from: IdFrom, places: &[IdSource], scope: Option<String>) -> Self {
+        let id = match from {
+            IdFrom::MessageId if !places.is_empty() => {
+                Vec::from_iter(places.iter().map(IdSource::to_string)).join(",")
+            }
+            _ => from.to_string(),
+        };
+        Self { id, scope }
+    }
+}
+
+/// One line of the manifest.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct RoutingEntry {
+    #[serde(flatten)]
+    pub(crate) subscription: Subscription,
+    /// `None` in a process that only works on messages that other processes have identified and stored.
+    #[serde(flatten)]
+    pub(crate) id_rule: Option<IdRule>,
+}
+
+impl fmt::Display for RoutingEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Subscription {
+            consumer,
+            source,
+            message_type,
+        } = &self.subscription;
+        write!(f, "consumer={}", Value(consumer))?;
+        for (key, value) in [("source", source), ("type", message_type)] {
+            match value {
+                Some(value) => write!(f, " {key}={}", Value(value))?,
+                None => write!(f, " {key}=*")?,
+            }
+        }
+        if let Some(IdRule { id, scope }) = &self.id_rule {
+            write!(f, " id={}", Value(id))?;
+            if let Some(scope) = scope {
+                write!(f, " scope={}", Value(scope))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Displays a value as it is, or as a JSON string if it could be misread.
+struct Value<'a>(&'a str);
+
+impl fmt::Display for Value<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.,:/".contains(c);
+        if !self.0.is_empty() && self.0.chars().all(is_plain) {
+            f.write_str(self.0)
+        } else {
+            write!(f, "{}", serde_json::Value::from(self.0))
+        }
+    }
+}
+
+/// Counts the deliveries that were routed to one subscription since the inbox was built.
+pub(crate) struct SubscriptionCounter {
+    pub(crate) subscription: Subscription,
+    pub(crate) deliveries: AtomicU64,
+}
