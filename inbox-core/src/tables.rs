@@ -27,6 +27,7 @@ pub struct Tables {
     outbox: String,
     steps: String,
     reports: String,
+    consumers: String,
     migrations: String,
 }
 
@@ -43,6 +44,7 @@ impl Default for Tables {
             outbox: "inbox_outbox".to_owned(),
             steps: "inbox_steps".to_owned(),
             reports: "inbox_reports".to_owned(),
+            consumers: "inbox_consumers".to_owned(),
             migrations: "_inbox_migrations".to_owned(),
         }
     }
@@ -122,6 +124,13 @@ impl Tables {
         self
     }
 
+    /// Sets the name of the table with one record per consumer. Defaults to `inbox_consumers`.
+    #[must_use]
+    pub fn consumers(mut self, name: impl Into<String>) -> Self {
+        self.consumers = name.into();
+        self
+    }
+
     /// Names the ledger of our own migrations (default `_inbox_migrations`).
     #[must_use]
     pub fn migrations(mut self, name: impl Into<String>) -> Self {
@@ -144,6 +153,7 @@ impl Tables {
             outbox: named("outbox"),
             steps: named("steps"),
             reports: named("reports"),
+            consumers: named("consumers"),
             migrations: named("migrations"),
         }
     }
@@ -208,6 +218,12 @@ impl Tables {
         &self.reports
     }
 
+    /// The name of the table of consumers.
+    #[must_use]
+    pub fn consumers_name(&self) -> &str {
+        &self.consumers
+    }
+
     /// The name of the ledger of migrations.
     #[must_use]
     pub fn migrations_name(&self) -> &str {
@@ -254,7 +270,7 @@ impl Tables {
     /// What each table is, and its name.
     #[doc(hidden)]
     #[must_use]
-    pub const fn all(&self) -> [(&'static str, &str); 10] {
+    pub const fn all(&self) -> [(&'static str, &str); 11] {
         [
             ("table of claims", self.processed.as_str()),
             ("table of dead letters", self.dead_letters.as_str()),
@@ -265,6 +281,7 @@ impl Tables {
             ("outbox", self.outbox.as_str()),
             ("table of steps", self.steps.as_str()),
             ("table of reports", self.reports.as_str()),
+            ("table of consumers", self.consumers.as_str()),
             ("ledger of migrations", self.migrations.as_str()),
         ]
     }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Admin, AdminError, DryRunReport, Filter, Progress, dry_run};
 use crate::db::{Ended, InboxDatabase};
-use crate::maintenance::{Purge, Reporter};
+use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
@@ -27,6 +27,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) poller: Option<Poller<Db>>,
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
+    pub(crate) records: ConsumerRecords,
     pub(crate) reporter: Option<Reporter<Db>>,
 }
 
@@ -174,6 +175,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             self.relay
                 .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
+        tasks.push(tokio::spawn(self.records.run(Arc::clone(cx))));
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         tasks.extend(
             self.reporter

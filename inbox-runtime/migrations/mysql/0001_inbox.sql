@@ -159,7 +159,6 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
 -- JSON documents for operators. `kind` is one of:
 --
 --   process    the counters and health of one process for one minute
---   retention  how long the rows of a consumer are kept
 --   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE IF NOT EXISTS inbox_reports (
     kind       VARBINARY(32) NOT NULL,
@@ -168,4 +167,16 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
     written_at DATETIME(6) NOT NULL,
     expires_at DATETIME(6) NOT NULL,
     PRIMARY KEY (kind, name)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a relay.
+-- id_rules is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of all rows.
+CREATE TABLE IF NOT EXISTS inbox_consumers (
+    consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
+    id_rules                 LONGTEXT NOT NULL,
+    processed_retention_secs BIGINT,
+    stored_retention_secs    BIGINT,
+    sent_retention_secs      BIGINT,
+    paused_at                DATETIME(6),
+    paused_by                TEXT
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

@@ -161,7 +161,6 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (written_at);
 -- JSON documents for operators. `kind` is one of:
 --
 --   process    the counters and health of one process for one minute
---   retention  how long the rows of a consumer are kept
 --   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE inbox_reports (
     kind       text COLLATE "C" NOT NULL,
@@ -170,4 +169,16 @@ CREATE TABLE inbox_reports (
     written_at timestamptz NOT NULL,
     expires_at timestamptz NOT NULL,
     PRIMARY KEY (kind, name)
+);
+
+-- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a relay.
+-- id_rules is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of all rows.
+CREATE TABLE inbox_consumers (
+    consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
+    id_rules                 text NOT NULL,
+    processed_retention_secs bigint,
+    stored_retention_secs    bigint,
+    sent_retention_secs      bigint,
+    paused_at                timestamptz,
+    paused_by                text
 );

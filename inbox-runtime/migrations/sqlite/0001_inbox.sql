@@ -159,7 +159,6 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (written_at);
 -- JSON documents for operators. `kind` is one of:
 --
 --   process    the counters and health of one process for one minute
---   retention  how long the rows of a consumer are kept
 --   tables     the latest table statistics; the next are due at expires_at
 CREATE TABLE inbox_reports (
     kind       TEXT NOT NULL,
@@ -168,4 +167,16 @@ CREATE TABLE inbox_reports (
     written_at TEXT NOT NULL,
     expires_at TEXT NOT NULL,
     PRIMARY KEY (kind, name)
+);
+
+-- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a relay.
+-- id_rules is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of all rows.
+CREATE TABLE inbox_consumers (
+    consumer_name            TEXT NOT NULL PRIMARY KEY,
+    id_rules                 TEXT NOT NULL,
+    processed_retention_secs INTEGER,
+    stored_retention_secs    INTEGER,
+    sent_retention_secs      INTEGER,
+    paused_at                TEXT,
+    paused_by                TEXT
 );

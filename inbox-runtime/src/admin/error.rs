@@ -128,10 +128,16 @@ pub enum AdminError {
     },
     /// No inbox has recorded how long rows are kept, so nothing can be purged.
     #[error(
-        "no inbox has stored its retention in these tables, and a shorter one would let redeliveries run twice; let one \
-         run for some seconds, with a source and its `report_interval`"
+        "no inbox has stored its retention in these tables, and a shorter one would let redeliveries run twice; start an \
+         inbox first"
     )]
     NoRetention,
+    /// No inbox with this consumer has started on these tables.
+    #[error("there is no consumer `{name}`; `inbox consumers list` shows the names")]
+    ConsumerNotFound {
+        /// The requested name.
+        name: String,
+    },
     /// A statement failed or timed out.
     #[error("the database failed")]
     Database(#[from] sqlx::Error),

@@ -3,6 +3,7 @@
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
 //! everything that they do. Lists and bulk actions take a [`Filter`].
 
+mod consumers;
 mod dead_letters;
 mod dry_run;
 mod error;
@@ -15,6 +16,7 @@ mod status;
 mod transaction;
 mod validate;
 
+pub use consumers::ConsumerRecord;
 pub use dead_letters::{DeadLetters, ReplayOutcome};
 pub(crate) use dry_run::dry_run;
 pub use dry_run::{DryRunFailure, DryRunReport};

@@ -98,7 +98,9 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Returns the retention of each kind of row, and its cutoff by the earlier of the database's and the local clock.
     async fn cutoffs(&self) -> Result<Vec<(Expiring, Duration, SystemTime)>, AdminError> {
-        let retentions = Retentions::longest(self.reports(u32::MAX).await?);
+        let retentions = self
+            .read(|conn, statements| Box::pin(Retentions::read::<Db>(conn, *statements)))
+            .await?;
         if retentions.0.is_empty() {
             return Err(AdminError::NoRetention);
         }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::values::{Candidate, Config};
 use crate::db::{InboxDatabase, Layout, TransactionOptions};
 use crate::inbox::Inbox;
-use crate::maintenance::{Purge, Reporter, Retentions};
+use crate::maintenance::{ConsumerRecords, Purge, Reporter, Retentions};
 use crate::model::{
     Attempts, Backlog, Context, Flag, Job, LaneBacklog, Registered, Route, Sharing, SharingLimits,
     SubscriptionCounter, UNROUTED_LANE, listens_to,
@@ -39,6 +39,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
     let consumers = config.consumers();
+    let records = ConsumerRecords::new(
+        config.routing_table(),
+        &config.settings.retention,
+        !config.publishers.is_empty(),
+    );
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -111,16 +116,10 @@ pub(super) fn assemble<Db: InboxDatabase>(
         stop,
         cut_off: CancellationToken::new(),
     });
-    let retentions = Retentions::of(&cx.settings, !receivers.is_empty(), relay.is_some());
+    let retentions = Retentions::longest(records.retentions());
     let interval = cx.settings.report_interval;
-    let reporter = interval.map(|interval| {
-        Reporter::new(
-            Arc::clone(&cx),
-            interval,
-            retentions.clone(),
-            any_source.handlers.clone(),
-        )
-    });
+    let reporter = interval
+        .map(|interval| Reporter::new(Arc::clone(&cx), interval, any_source.handlers.clone()));
     let purge = cx
         .settings
         .retention
@@ -139,6 +138,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         arrivals,
         relay,
         purge,
+        records,
         reporter,
     })
 }

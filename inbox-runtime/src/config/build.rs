@@ -61,7 +61,17 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         }
         _ => None,
     };
-    inbox.ok_or(BuildError { problems })
+    let inbox = inbox.ok_or(BuildError { problems })?;
+    if let Err(error) = inbox.records.register(&inbox.cx).await {
+        let problem = format!(
+            "the consumer records cannot be written: {}",
+            with_causes(&error)
+        );
+        return Err(BuildError {
+            problems: vec![problem],
+        });
+    }
+    Ok(inbox)
 }
 
 /// Migrates if asked to, then looks at tables, settings and the clock.

@@ -334,9 +334,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How often this process writes its figures and its health to `inbox_reports`, for the [command and the
-    /// page](crate::guide::operating): every 5 s by default; from 100 ms to a minute. With `None` they do not see it, nor
-    /// its retention, and it has no metrics of the tables.
+    /// Sets how often this process writes its counters and health to `inbox_reports`, for the
+    /// [CLI and the dashboard](crate::guide::operating). Defaults to 5 seconds; from 100 milliseconds to 1 minute.
+    ///
+    /// With `None`, operators do not see this process, and it exports no table metrics. Processing is not affected.
     pub fn report_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.settings.report_interval = interval.into();
         self
@@ -387,13 +388,14 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         entries.map(|entry| entry.to_string() + "\n").collect()
     }
 
-    /// Checks everything and makes the inbox. Messages are taken only by [`Inbox::run_until`].
+    /// Validates the configuration, writes the [consumer records](crate::guide::operating#consumer-records), and
+    /// creates the inbox. No message is consumed until [`Inbox::run_until`].
     ///
     /// # Errors
     ///
-    /// [`BuildError`] lists every problem at once: handlers that take the same messages, missing state, unknown
-    /// sources, identities that a broker makes up, sizes that do not fit, tables that are missing or older than
-    /// this version, settings that break the guarantee. Settings that only weaken durability are logged as warnings.
+    /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
+    /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
+    /// are logged as warnings.
     pub async fn build(self) -> Result<Inbox<Db>, BuildError> {
         self.build_boxed().await
     }

@@ -78,6 +78,30 @@ pub(super) fn consumers(status: &Status) -> Table {
     )
 }
 
+#[cfg(feature = "cli")]
+pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Table {
+    Table::new(
+        "Consumers",
+        "No inbox has started on these tables.",
+        &[
+            "consumer",
+            "processed retention",
+            "stored retention",
+            "paused at",
+            "paused by",
+        ],
+        records.iter().map(|record| {
+            [
+                Cell::text(&record.name),
+                record.processed_retention.map_or(Empty, Span),
+                record.stored_retention.map_or(Empty, Span),
+                record.paused_at.map_or(Empty, Time),
+                Cell::optional(record.paused_by.as_ref()),
+            ]
+        }),
+    )
+}
+
 pub(super) fn unused_subscriptions(status: &Status) -> Table {
     let or_any = |name: &Option<String>| Cell::text(name.as_deref().unwrap_or("*"));
     Table::new(

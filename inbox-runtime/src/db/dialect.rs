@@ -85,6 +85,7 @@ pub struct TableNames {
     pub(super) outbox: String,
     pub(super) steps: String,
     pub(super) reports: String,
+    pub(super) consumers: String,
     /// Plain names, as values.
     pub(super) schema: String,
     pub(super) plain: Tables,
@@ -103,6 +104,7 @@ impl TableNames {
             outbox: qualified(tables.outbox_name()),
             steps: qualified(tables.steps_name()),
             reports: qualified(tables.reports_name()),
+            consumers: qualified(tables.consumers_name()),
             schema: schema.to_owned(),
             plain: tables.clone(),
         }

@@ -15,6 +15,7 @@
 //! | `outbox/` | messages to publish: write, take, record, look at |
 //! | `steps` | the answers of calls to outside services |
 //! | `lock` | what only one transaction may do at a time |
+//! | `consumers` | each consumer's retention, id rules and pause |
 //! | `retention` | the purge |
 //! | `filter`, `audit` | what an operator selects; the log of their changes |
 //! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
@@ -34,6 +35,7 @@ mod audit;
 mod checkout;
 pub(crate) mod claim;
 pub(crate) mod commit;
+mod consumers;
 mod database;
 mod dead_letter;
 mod dead_letters;
@@ -66,6 +68,7 @@ pub use audit::{AuditEntry, AuditRows};
 pub use checkout::ClosedUnlessDone;
 pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};
 pub use commit::{CommitOutcome, Done};
+pub(crate) use consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub use database::InboxDatabase;
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText, StoredDeadLetter,

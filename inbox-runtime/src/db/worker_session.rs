@@ -8,6 +8,7 @@ use inbox_core::__private::{ErrorClass, OutboxName, StatementFault, Target, Work
 use inbox_core::{Envelope, HandlerError, Headers, MessageId, Publisher, Response, Tx};
 use sqlx::Pool;
 
+use super::consumers::ConsumerRows;
 use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
@@ -435,6 +436,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.layout.statements)
+    }
+
+    /// Returns the consumers table, in the open transaction.
+    pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
+        ConsumerRows::new(self.tx.conn(), &self.layout.statements)
     }
 
     /// The outbox, in the open transaction.

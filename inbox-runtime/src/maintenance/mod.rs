@@ -1,11 +1,13 @@
 //! Background work on the tables: migrations, the startup inspection, the purge, and monitoring reports.
 
+mod consumers;
 mod inspect;
 mod migrate;
 pub(crate) mod purge;
 pub(crate) mod reporter;
 pub(crate) mod reports;
 
+pub(crate) use consumers::ConsumerRecords;
 pub(crate) use inspect::inspect;
 #[cfg(not(test))]
 pub(crate) use migrate::migrate_boxed;

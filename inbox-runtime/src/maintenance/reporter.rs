@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::reports::{MessageCounts, ProcessReport, Retentions, TablesReport};
 use crate::connection::{Checkout, limited};
 use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
-use crate::model::{Context, MAX_RETENTION, Registered};
+use crate::model::{Context, Registered};
 use crate::observe::{Condition, Counts, record_table_stats};
 
 /// How long a minute's figures are kept.
@@ -33,7 +33,6 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
-    retentions: Retentions,
     handlers: Vec<Arc<Registered<Db>>>,
     /// As it was last written, with the counts of that time.
     report: ProcessReport,
@@ -45,13 +44,11 @@ impl<Db: InboxDatabase> Reporter<Db> {
     pub(crate) fn new(
         cx: Arc<Context<Db>>,
         interval: Duration,
-        retentions: Retentions,
         handlers: Vec<Arc<Registered<Db>>>,
     ) -> Self {
         Self {
             cx,
             interval,
-            retentions,
             handlers,
             report: ProcessReport {
                 process: process_name(),
@@ -95,17 +92,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        // Every minute, or an old version that starts during a deploy would have the last word.
-        let is_new_minute = report.minute != self.report.minute;
-        if is_new_minute && !self.retentions.0.is_empty() {
-            // For each consumer, so that its next version replaces it. The empty name is for a relay alone.
-            for name in counts
-                .keys()
-                .filter(|name| !name.is_empty() || counts.len() == 1)
-            {
-                rows.put(name, &self.retentions, MAX_RETENTION).await?;
-            }
-        }
         rows.put(
             &format!("{} {}", report.minute, report.process),
             &report,
@@ -193,14 +179,12 @@ pub(crate) async fn measure<Db: InboxDatabase>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
 ) -> sqlx::Result<TablesReport> {
-    let retentions = ReportRows::<Db>::new(conn, statements)
-        .all(u32::MAX)
-        .await?;
+    let retentions = Retentions::read::<Db>(conn, statements).await?;
     let mut rows = SurveyRows::<Db>::new(conn, statements);
     Ok(TablesReport {
         unfinished: rows.unfinished().await?,
         tables: rows.sizes().await?,
-        retentions: Retentions::longest(retentions),
+        retentions,
     })
 }
 

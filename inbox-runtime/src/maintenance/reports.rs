@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::db::{Expiring, Filed, Report, TableSize, Unfinished};
-use crate::model::{Settings, Subscription};
+use crate::db::{
+    ConsumerRows, Expiring, InboxDatabase, RecordedRetention, Report, TableSize, Unfinished,
+};
+use crate::model::Subscription;
 use crate::observe::Counts;
 
 /// One process in one minute.
@@ -81,36 +83,34 @@ impl From<BTreeMap<String, Duration>> for Retentions {
     }
 }
 
-impl Report for Retentions {
-    const KIND: &'static str = "retention";
-}
-
 impl Retentions {
-    /// Without a source nothing has checked a process's retention against a broker.
-    pub(crate) fn of(settings: &Settings, has_sources: bool, has_relay: bool) -> Self {
-        let all = [
-            (has_sources, Expiring::Claims, settings.retention.processed),
-            (
-                has_sources,
-                Expiring::Attempts,
-                settings.retention.processed,
-            ),
-            (has_sources, Expiring::Steps, settings.retention.processed),
-            (has_sources, Expiring::Stored, settings.retention.stored),
-            (has_relay, Expiring::Sent, settings.retention.sent),
-        ];
-        let known = all.into_iter().filter(|(is_known, ..)| *is_known);
-        Self(known.map(|(_, rows, time)| (rows, time)).collect())
-    }
-
-    /// The longest of each kind: a shorter one would let somebody's redeliveries run twice.
-    pub(crate) fn longest(all: Vec<Filed<Self>>) -> Self {
+    /// Returns the longest retention of each kind, because a shorter one would let some consumer's redeliveries run twice.
+    pub(crate) fn longest(all: impl IntoIterator<Item = RecordedRetention>) -> Self {
         let mut longest = BTreeMap::<_, Duration>::new();
-        for (rows, time) in all.into_iter().flat_map(|filed| filed.report.0) {
-            let so_far = longest.entry(rows).or_default();
-            *so_far = time.max(*so_far);
+        for retention in all {
+            for (rows, time) in [
+                (Expiring::Claims, retention.processed),
+                (Expiring::Attempts, retention.processed),
+                (Expiring::Steps, retention.processed),
+                (Expiring::Stored, retention.stored),
+                (Expiring::Sent, retention.sent),
+            ] {
+                if let Some(time) = time {
+                    let so_far = longest.entry(rows).or_default();
+                    *so_far = time.max(*so_far);
+                }
+            }
         }
         Self(longest)
+    }
+
+    /// Reads the longest retentions from the consumer records.
+    pub(crate) async fn read<Db: InboxDatabase>(
+        conn: &mut Db::Connection,
+        statements: &Db::Statements,
+    ) -> sqlx::Result<Self> {
+        let rows = ConsumerRows::<Db>::new(conn, statements).all().await?;
+        Ok(Self::longest(rows.into_iter().map(|row| row.retention)))
     }
 
     pub(crate) fn for_table(&self, table: &TableSize) -> Option<Duration> {

@@ -131,8 +131,8 @@ on_each_database! {
             let then = Db::in_seconds(-days * 86_400);
             Db::run(pool, &format!("UPDATE inbox_processed_messages SET received_at = {then} WHERE message_id = '{id}'")).await;
         }
-        let a_day = r#"{"Claims":{"secs":86400,"nanos":0}}"#;
-        Db::run(pool, &format!("UPDATE inbox_reports SET report = '{a_day}' WHERE name = 'invoices'")).await;
+        Db::run(pool, "UPDATE inbox_consumers SET processed_retention_secs = 86400 WHERE consumer_name = 'invoices'").await;
+        Db::run(pool, "DELETE FROM inbox_reports").await;
         let claims = &asked(url, "size", 0).await["tables"][0];
         let number = |name: &str| claims[name].as_f64().unwrap();
         assert_eq!((number("rows"), number("retention")), (2.0, 15.0 * 86_400.0), "{claims}");
@@ -142,21 +142,20 @@ on_each_database! {
         assert!(inbox(url, "purge", 1).await.contains("purge 1 rows that are older than their retention (claims: 15 days)"));
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
-        let later = r#"{"Claims":{"secs":8640000,"nanos":0},"Unheard":{"secs":1,"nanos":0}}"#;
-        Db::run(pool, &format!("UPDATE inbox_reports SET report = '{later}' WHERE name = 'invoices'")).await;
-        assert!(inbox(url, "purge --yes", 0).await.contains("claims: 100 days"), "by what a later version has stored");
-        Db::run(pool, "DELETE FROM inbox_reports").await;
+        Db::run(pool, "DELETE FROM inbox_consumers").await;
         assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has stored its retention"));
 
-        // Who neither purges nor names a retention wants nothing purged, also not by the default.
         let [charge, _] = Db::handlers();
         let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
         let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
         let running = Running::start(keeper.build().await.unwrap());
-        eventually("its retention is stored", || async { command(url, "purge --yes").output().await.unwrap().status.success() }).await;
+        assert_eq!(asked(url, "purge --yes", 0).await["changed"], 0);
         // Its predecessor's messages do not count.
         let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
         eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
+        assert_eq!(asked(url, "consumers pause billing", 0).await["changed"], 1);
+        assert_eq!(asked(url, "consumers list", 0).await["consumers"][0]["paused_by"], "ada");
+        assert_eq!(asked(url, "consumers resume billing", 0).await["changed"], 1);
         running.stop().await;
         let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
         assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);

@@ -155,7 +155,10 @@ impl<Db: Served> Scene<Db> {
             .await;
         scene.until(1, "inbox_outbox WHERE status = 'dead'").await;
         scene
-            .until(2, "inbox_reports WHERE kind = 'retention'")
+            .until(
+                1,
+                "(SELECT DISTINCT kind FROM inbox_reports WHERE kind = 'process') AS kinds",
+            )
             .await;
         scene
     }

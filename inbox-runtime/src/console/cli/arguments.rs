@@ -74,6 +74,9 @@ impl Options {
 pub(super) enum CliCommand {
     /// What runs, what waits, and what needs attention
     Status,
+    /// Each consumer's retention, id rules and pause
+    #[command(subcommand)]
+    Consumers(Consumers),
     /// Messages that failed permanently
     #[command(subcommand)]
     DeadLetters(DeadLetters),
@@ -120,6 +123,16 @@ pub(super) enum CliCommand {
     },
     /// Print the completions for a shell
     Completions { shell: clap_complete::Shell },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Consumers {
+    /// List all that have started on these tables
+    List,
+    /// Stop starting its messages, in all processes. An inline consumer also stops the others on its sources
+    Pause { consumer: String },
+    /// Let a paused consumer continue
+    Resume { consumer: String },
 }
 
 #[derive(Debug, Subcommand)]
@@ -354,7 +367,7 @@ fn time(text: &str) -> Result<SystemTime, &'static str> {
 type Rename = fn(Tables, String) -> Tables;
 
 fn renaming(text: &str) -> Result<(Rename, String), String> {
-    const ROLES: [(&str, Rename); 10] = [
+    const ROLES: [(&str, Rename); 11] = [
         ("processed", Tables::processed),
         ("dead_letters", Tables::dead_letters),
         ("attempts", Tables::attempts),
@@ -364,6 +377,7 @@ fn renaming(text: &str) -> Result<(Rename, String), String> {
         ("outbox", Tables::outbox),
         ("steps", Tables::steps),
         ("reports", Tables::reports),
+        ("consumers", Tables::consumers),
         ("migrations", Tables::migrations),
     ];
     let found = text.split_once('=').and_then(|(role, name)| {

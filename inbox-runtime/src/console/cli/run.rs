@@ -11,7 +11,9 @@ use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Pool};
 use tokio::net::TcpListener;
 
-use super::arguments::{Blocked, CliCommand, DeadLetters, Options, Outbox, Stored, Waiting};
+use super::arguments::{
+    Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Stored, Waiting,
+};
 use super::output::{Output, confirm, print_error, write};
 use crate::admin::{Admin, DeadLetterState, Filter, Progress};
 use crate::console::action::Action;
@@ -200,6 +202,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.list("outbox", &tables::outbox(&unsent));
                 return Ok(true);
             }
+            CliCommand::Consumers(Consumers::List) => {
+                let consumers = admin.consumers().await?;
+                output.list("consumers", &tables::consumer_records(&consumers));
+                let rules = Vec::from_iter(consumers.into_iter().flat_map(|one| one.id_rules));
+                output.print("Id rules");
+                for rule in &rules {
+                    output.print(&format!(" {}", format::line(rule)));
+                }
+                output.value("id_rules", rules);
+                return Ok(true);
+            }
             CliCommand::Size => {
                 let stats = admin.table_stats().await?;
                 output.list("tables", &tables::table_stats(&stats));
@@ -241,6 +254,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Action::RedirectOutbox { from, to }
             }
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
+            CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
+            CliCommand::Consumers(Consumers::Resume { consumer }) => {
+                Action::ResumeConsumer(consumer)
+            }
             CliCommand::Purge => Action::Purge,
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {

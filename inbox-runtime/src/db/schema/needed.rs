@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9] {
+pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 10] {
     let mut claims = Needed {
         name: tables.processed_name(),
         columns: vec![
@@ -215,6 +215,21 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
+    let consumers = Needed {
+        name: tables.consumers_name(),
+        columns: vec![
+            ("consumer_name", CONSUMER, Always),
+            ("id_rules", Text(1 << 30), Always),
+            ("processed_retention_secs", Integer(8), Sometimes),
+            ("stored_retention_secs", Integer(8), Sometimes),
+            ("sent_retention_secs", Integer(8), Sometimes),
+            ("paused_at", Time, Sometimes),
+            ("paused_by", NAME, Sometimes),
+        ],
+        keys: &[&["consumer_name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
     [
         claims,
         dead_letters,
@@ -225,5 +240,6 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 9
         outbox,
         steps,
         reports,
+        consumers,
     ]
 }

@@ -8,11 +8,11 @@ mod asynchronous_commit;
 #[cfg(feature = "servers")]
 mod clocks;
 #[cfg(feature = "servers")]
-mod consumers;
-#[cfg(feature = "servers")]
 mod dead_letter_store;
 #[cfg(feature = "servers")]
 mod kit;
+#[cfg(feature = "servers")]
+mod manifest;
 mod retention;
 #[cfg(feature = "servers")]
 mod startup;

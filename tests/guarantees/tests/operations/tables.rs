@@ -85,6 +85,7 @@ on_each_database! {
             .outbox("Out Box")
             .steps("Schritt für Schritt")
             .reports("Wer war’s")
+            .consumers("Wer liest")
             .migrations("In Box 2");
         used(tables, quoted::<Db>).await;
     }
@@ -130,7 +131,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_can_have_tables_of_the_default_names_of_its_own() {
         let sandbox = Db::fresh(10).await;
-        let tables = Tables::default().processed("mine").dead_letters("mine_dead").attempts("mine_attempts").messages("mine_messages").outbox("mine_outbox").steps("mine_steps").reports("mine_reports").migrations("mine_migrations");
+        let tables = Tables::default().processed("mine").dead_letters("mine_dead").attempts("mine_attempts").messages("mine_messages").outbox("mine_outbox").steps("mine_steps").reports("mine_reports").consumers("mine_consumers").migrations("mine_migrations");
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         let broker = MemoryBroker::new();
         let inbox = |tables| {

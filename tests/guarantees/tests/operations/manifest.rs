@@ -1,4 +1,4 @@
-//! The manifest, and the record of each consumer.
+//! The manifest is stable text that needs no database.
 
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};

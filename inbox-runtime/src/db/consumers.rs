@@ -1,0 +1,121 @@
+//! The record of each consumer: its retention, its id rules, and whether it is paused.
+
+use std::time::{Duration, SystemTime};
+
+use super::dialect::Dialect;
+use super::driver::Query;
+use super::time::moment;
+
+/// A row of the consumers table. The empty name belongs to processes that only run a relay.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ConsumerRow {
+    pub(crate) name: String,
+    /// A JSON array with the id rule of each subscription.
+    pub(crate) id_rules: String,
+    pub(crate) retention: RecordedRetention,
+    pub(crate) paused_at: Option<SystemTime>,
+    pub(crate) paused_by: Option<String>,
+}
+
+/// How long rows are kept. A time is `None` until a process that is responsible for it has started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RecordedRetention {
+    pub(crate) processed: Option<Duration>,
+    pub(crate) stored: Option<Duration>,
+    pub(crate) sent: Option<Duration>,
+}
+
+/// The consumers table on one connection.
+pub(crate) struct ConsumerRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    table: &'c str,
+}
+
+impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).consumers;
+        Self { conn, table }
+    }
+
+    /// Returns all rows, sorted by name.
+    pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
+             {}, paused_by FROM {} ORDER BY consumer_name",
+            Db::epoch_microseconds("paused_at"),
+            self.table,
+        ));
+        let mut all = Vec::new();
+        for row in select.uncached().all(self.conn).await? {
+            let time = |column| {
+                let seconds = row.optional_integer(column);
+                seconds.map(|seconds| Some(Duration::from_secs(seconds?.try_into().ok()?)))
+            };
+            all.push(ConsumerRow {
+                name: row.text(0)?,
+                id_rules: row.text(1)?,
+                retention: RecordedRetention {
+                    processed: time(2)?,
+                    stored: time(3)?,
+                    sent: time(4)?,
+                },
+                paused_at: row.optional_integer(5)?.map(moment),
+                paused_by: row.optional_text(6)?,
+            });
+        }
+        Ok(all)
+    }
+
+    /// Locks a consumer's row until the transaction ends, and creates the row if it is missing.
+    pub(crate) async fn lock(&mut self, name: &str) -> sqlx::Result<()> {
+        let unchanged = [("consumer_name", "excluded.consumer_name")];
+        let upsert = Query::<Db>::new(format!(
+            "INSERT INTO {} (consumer_name, id_rules) VALUES ($1, '[]') {}",
+            self.table,
+            Db::on_conflict(self.table, "consumer_name", &unchanged, "TRUE"),
+        ));
+        upsert
+            .uncached()
+            .id(name)
+            .execute(self.conn)
+            .await
+            .map(drop)
+    }
+
+    /// Writes the id rules and the retention of an existing row.
+    pub(crate) async fn update(&mut self, row: &ConsumerRow) -> sqlx::Result<()> {
+        let RecordedRetention {
+            processed,
+            stored,
+            sent,
+        } = row.retention;
+        let [processed, stored, sent] = [processed, stored, sent]
+            .map(|time| time.map_or_else(|| "NULL".to_owned(), |time| time.as_secs().to_string()));
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET id_rules = $1, processed_retention_secs = {processed}, stored_retention_secs = {stored}, \
+             sent_retention_secs = {sent} WHERE consumer_name = $2",
+            self.table,
+        ));
+        let update = update.uncached().text(&*row.id_rules).id(&*row.name);
+        update.execute(self.conn).await.map(drop)
+    }
+
+    /// Pauses a consumer. Returns `false` if it is already paused or does not exist.
+    pub(crate) async fn pause(&mut self, name: &str, by: &str) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET paused_at = {}, paused_by = $1 WHERE consumer_name = $2 AND paused_at IS NULL",
+            self.table,
+            Db::CURRENT_TIME,
+        ));
+        Ok(update.text(by).id(name).execute(self.conn).await? > 0)
+    }
+
+    /// Resumes a consumer. Returns `false` if it is not paused or does not exist.
+    pub(crate) async fn resume(&mut self, name: &str) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET paused_at = NULL, paused_by = NULL WHERE consumer_name = $1 AND paused_at IS NOT NULL",
+            self.table,
+        ));
+        Ok(update.id(name).execute(self.conn).await? > 0)
+    }
+}

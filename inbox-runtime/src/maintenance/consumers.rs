@@ -1,0 +1,189 @@
+//! Keeps each consumer's row in `inbox_consumers` up to date with this process's configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::connection::{STATEMENT_LIMIT, limited, read};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention};
+use crate::model::{Context, Retention, RoutingEntry};
+
+/// How often a running process compares the rows with its configuration. Otherwise, an old version that restarts
+/// during a deploy would leave its retention behind, and a restored backup would keep an outdated one.
+const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The values that this process records for one consumer.
+#[derive(Default)]
+struct Declared {
+    id_rules: BTreeSet<RoutingEntry>,
+    retention: RecordedRetention,
+}
+
+/// The values that this process records, by consumer name.
+pub(crate) struct ConsumerRecords(BTreeMap<String, Declared>);
+
+impl ConsumerRecords {
+    pub(crate) fn new(
+        table: BTreeSet<RoutingEntry>,
+        retention: &Retention,
+        has_relay: bool,
+    ) -> Self {
+        let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
+        let mut all = BTreeMap::<_, Declared>::new();
+        for entry in table {
+            let declared = all.entry(entry.subscription.consumer.clone()).or_default();
+            // A process that only works on stored messages has not checked its retention against any source.
+            if entry.id_rule.is_some() {
+                declared.retention.processed = whole_seconds(retention.processed);
+                declared.retention.stored = whole_seconds(retention.stored);
+                declared.id_rules.insert(entry);
+            }
+        }
+        if has_relay {
+            if all.is_empty() {
+                all.insert(String::new(), Declared::default());
+            }
+            for declared in all.values_mut() {
+                declared.retention.sent = whole_seconds(retention.sent);
+            }
+        }
+        Self(all)
+    }
+
+    pub(crate) fn retentions(&self) -> impl Iterator<Item = RecordedRetention> {
+        self.0.values().map(|declared| declared.retention)
+    }
+
+    /// Writes the records at startup, and logs each id rule that differs from the recorded one.
+    pub(crate) async fn register<Db: InboxDatabase>(&self, cx: &Context<Db>) -> sqlx::Result<()> {
+        for row in self.sync(cx).await? {
+            let Some(declared) = self.0.get(&row.name) else {
+                continue;
+            };
+            let Some(recorded) = row.routing_entries() else {
+                tracing::error!(
+                    consumer = row.name,
+                    "the recorded id rules cannot be read, so a change would not be noticed"
+                );
+                continue;
+            };
+            for entry in &declared.id_rules {
+                if let Some(old) = recorded.iter().find(|old| conflict(old, entry)) {
+                    tracing::error!(
+                        recorded = %old,
+                        configured = %entry,
+                        "a consumer's id rule has changed, so messages that it processed under the recorded rule are \
+                         applied again if they are redelivered; restore that rule, or see \"Consumer records\" in the guide"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refreshes the records until shutdown.
+    pub(crate) async fn run<Db: InboxDatabase>(self, cx: Arc<Context<Db>>) {
+        while cx.pause(REFRESH_INTERVAL).await.is_some() {
+            if let Some(Err(error)) = cx.unless_stopped(self.sync(&cx)).await {
+                let error = &error as &dyn std::error::Error;
+                tracing::debug!(error, "the consumer records could not be refreshed");
+            }
+        }
+    }
+
+    /// Returns all rows as they were before this call changed them. Takes no lock if they are up to date.
+    async fn sync<Db: InboxDatabase>(&self, cx: &Context<Db>) -> sqlx::Result<Vec<ConsumerRow>> {
+        let reading = read(&cx.pool, cx.layout.statements(), |conn, statements| {
+            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+        });
+        let rows = limited(STATEMENT_LIMIT, "reading the consumer records", reading).await?;
+        let is_current = |(name, declared): (&String, &Declared)| {
+            let mut rows = rows.iter();
+            rows.any(|row| row.name == *name && declared.merged_into(row) == *row)
+        };
+        if self.0.iter().all(is_current) {
+            return Ok(rows);
+        }
+        let _turn = cx.turn_to_write().await;
+        let mut session = cx.open_session().await?;
+        let writing = async {
+            session.begin(&cx.begin).await?;
+            let mut table = session.consumers();
+            // In the order of their names, so that processes that start together cannot deadlock.
+            for name in self.0.keys() {
+                table.lock(name).await?;
+            }
+            let rows = table.all().await?;
+            for row in &rows {
+                if let Some(declared) = self.0.get(&row.name) {
+                    declared.warn_of_new_rules(row);
+                    table.update(&declared.merged_into(row)).await?;
+                }
+            }
+            session.commit().await?;
+            session.release().await;
+            Ok(rows)
+        };
+        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
+        limited(limit, "writing the consumer records", writing).await
+    }
+}
+
+impl Declared {
+    /// Replaces the retention, and adds the rules of new subscriptions. A recorded rule is never replaced or removed.
+    fn merged_into(&self, row: &ConsumerRow) -> ConsumerRow {
+        let mut merged = row.clone();
+        merged.retention = RecordedRetention {
+            processed: self.retention.processed.or(row.retention.processed),
+            stored: self.retention.stored.or(row.retention.stored),
+            sent: self.retention.sent.or(row.retention.sent),
+        };
+        if let Some(recorded) = row.routing_entries() {
+            let all = BTreeSet::from_iter(recorded.iter().chain(self.additions(&recorded)));
+            if all.len() > recorded.len()
+                && let Ok(json) = serde_json::to_string(&all)
+            {
+                merged.id_rules = json;
+            }
+        }
+        merged
+    }
+
+    fn additions<'a>(
+        &'a self,
+        recorded: &'a BTreeSet<RoutingEntry>,
+    ) -> impl Iterator<Item = &'a RoutingEntry> {
+        let new = self.id_rules.difference(recorded);
+        new.filter(|entry| !recorded.iter().any(|old| conflict(old, entry)))
+    }
+
+    /// A renamed source looks like a new one, so its id rule cannot be compared with the rule that it had.
+    fn warn_of_new_rules(&self, row: &ConsumerRow) {
+        let recorded = row.routing_entries().unwrap_or_default();
+        for entry in self.additions(&recorded) {
+            if !recorded.is_empty() && recorded.iter().all(|old| old.id_rule != entry.id_rule) {
+                tracing::warn!(
+                    added = %entry,
+                    recorded = row.id_rules,
+                    "a consumer has a new subscription with a new id rule; if it replaces an earlier subscription, \
+                     messages that were processed under that one are not recognized as duplicates"
+                );
+            }
+        }
+    }
+}
+
+impl ConsumerRow {
+    /// Parses the recorded id rules. Returns `None` if they are not valid.
+    pub(crate) fn routing_entries(&self) -> Option<BTreeSet<RoutingEntry>> {
+        serde_json::from_str(&self.id_rules).ok()
+    }
+}
+
+/// Returns `true` if two entries of one consumer can give the same message different ids.
+fn conflict(one: &RoutingEntry, other: &RoutingEntry) -> bool {
+    let (a, b) = (&one.subscription, &other.subscription);
+    let share_a_type =
+        a.message_type.is_none() || b.message_type.is_none() || a.message_type == b.message_type;
+    a.source == b.source && share_a_type && one.id_rule != other.id_rule
+}
