@@ -10,16 +10,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Admin, AdminError, DryRunReport, Filter, Progress, dry_run};
 use crate::db::{Ended, InboxDatabase};
+use crate::dispatch::{
+    BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, Route, nack,
+    run_worker,
+};
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
-use crate::model::{Context, Job, Route};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
-use crate::process::{nack, run_store, run_worker};
-use crate::receive::{BrokerReceiver, Leaser, Poller, listen};
+use crate::process::{Context, Registered};
+use crate::stored::{Leaser, Poller, listen, run_store};
 
 /// A configured inbox, checked and ready to run.
 pub struct Inbox<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
+    pub(crate) dispatcher: Arc<Dispatcher<Db>>,
+    pub(crate) processor: Processor<Db>,
     pub(crate) receivers: Vec<BrokerReceiver<Db>>,
     /// With every handler: for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
@@ -55,6 +60,75 @@ impl<Db: InboxDatabase> Inbox<Db> {
         Admin::of(&self.cx)
     }
 
+    /// Runs the handlers that take a message, at most once per message id, and returns the outcome.
+    ///
+    /// Use this when your code receives and acknowledges the messages: in a consumer loop, a serverless function or an HTTP
+    /// route. The inbox needs no source. Acknowledge the message unless the outcome is [`Outcome::Retry`].
+    ///
+    /// Claims, attempts and dead letters work as they do for a source, with these differences:
+    ///
+    /// - The message is never parked. Until every consumer has finished, the outcome is `Retry`, also when the database
+    ///   is unavailable. Consumers that have finished skip the message on the next call.
+    /// - The caller controls concurrency and order. Each call holds one connection of the pool. The
+    ///   [circuit breaker](crate::CircuitBreaker) and pausing a consumer do not apply.
+    /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the
+    ///   [CLI](crate::guide::operating) for the purge. To call `process` while this inbox runs, use a
+    ///   [`processor`](Self::processor). Once its shutdown has begun, no handler starts and the outcome is `Retry`.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. The work runs in a task of its own, and continues if the future is dropped. Call it again
+    /// to learn the outcome.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ProcessError`] if a stored handler takes the message, or if the request's source is unknown or missing.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is called outside a Tokio runtime.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "sqlite")]
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use inbox_runtime::{Envelope, Inbox, Outcome, Tx, inbox_handler};
+    /// use sqlx::Sqlite;
+    ///
+    /// #[inbox_handler(consumer = "billing")]
+    /// async fn charge(cents: i64, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    ///     sqlx::query("INSERT INTO charges VALUES ($1)").bind(cents).execute(&mut *tx).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let options = sqlx::sqlite::SqliteConnectOptions::new().filename(dir.path().join("db")).create_if_missing(true);
+    /// # let pool = sqlx::SqlitePool::connect_with(options.journal_mode(sqlx::sqlite::SqliteJournalMode::Wal)).await?;
+    /// # sqlx::query("CREATE TABLE charges (cents INTEGER)").execute(&pool).await?;
+    /// let inbox = Inbox::builder(pool).register(charge::handler()).migrate_on_start().build().await?;
+    ///
+    /// let order = Envelope::new("250").id("order-1001");
+    /// assert_eq!(inbox.process(order.clone()).await?, Outcome::Processed);
+    /// assert_eq!(inbox.process(order).await?, Outcome::Duplicate);
+    /// # Ok(()) }
+    /// # #[cfg(not(feature = "sqlite"))]
+    /// # fn main() {}
+    /// ```
+    pub async fn process(
+        &self,
+        request: impl Into<ProcessRequest>,
+    ) -> Result<Outcome, ProcessError> {
+        self.processor.process(request).await
+    }
+
+    /// Returns a cloneable handle for [`process`](Self::process) that stays usable while the inbox runs.
+    #[must_use]
+    pub fn processor(&self) -> Processor<Db> {
+        self.processor.clone()
+    }
+
     /// Runs this inbox's handlers on processed stored messages and rolls back, to test a fix before a replay.
     ///
     /// The filter supports the same conditions as [`Messages::replay`](crate::admin::Messages::replay). `progress` is
@@ -78,14 +152,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(
-            &self.cx,
-            &self.any_source.handlers,
-            filter,
-            Ended::Done,
-            progress,
-        )
-        .await
+        dry_run(&self.cx, &self.handlers(), filter, Ended::Done, progress).await
     }
 
     /// Does a [`dry_run`](Self::dry_run) on dead-lettered stored messages, to show what replaying them would do.
@@ -98,14 +165,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(
-            &self.cx,
-            &self.any_source.handlers,
-            filter,
-            Ended::Dead,
-            progress,
-        )
-        .await
+        dry_run(&self.cx, &self.handlers(), filter, Ended::Dead, progress).await
     }
 
     /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running
@@ -144,31 +204,41 @@ impl<Db: InboxDatabase> Inbox<Db> {
         stopped
     }
 
+    fn handlers(&self) -> Vec<Arc<Registered<Db>>> {
+        self.any_source.handlers().cloned().collect()
+    }
+
     #[inline(never)] // See `precompiled`.
     pub(crate) fn spawn(self) -> JoinHandle<ShutdownReport> {
         tokio::spawn(self.run())
     }
 
     async fn run(self) -> ShutdownReport {
-        let cx = &self.cx;
+        let (cx, dispatcher) = (&self.cx, &self.dispatcher);
         let _when_it_panics = cx.stop.clone().drop_guard();
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
         // A relay alone must not lease what waits for the handlers of other processes.
-        if !self.any_source.handlers.is_empty() {
+        if !self.any_source.subscribers.is_empty() {
             let routes = self.receivers.iter().map(|receiver| &receiver.route);
+            let routes = [self.processor.direct_route()].into_iter().chain(routes);
             tasks.extend([
-                tokio::spawn(Leaser::new(Arc::clone(cx), routes, &self.any_source).run()),
-                tokio::spawn(run_store(Arc::clone(cx), self.arrivals)),
+                tokio::spawn(Leaser::new(Arc::clone(dispatcher), routes, &self.any_source).run()),
+                tokio::spawn(run_store(Arc::clone(dispatcher), self.arrivals)),
             ]);
             tasks.extend(self.poller.map(|poller| tokio::spawn(poller.run())));
-            let worker = |number| tokio::spawn(run_worker(Arc::clone(cx), number));
+            let worker = |number| tokio::spawn(run_worker(Arc::clone(dispatcher), number));
             workers.extend((0..cx.concurrency.get()).map(worker));
         }
+        if self.receivers.is_empty() && !workers.is_empty() {
+            tracing::info!(
+                "the inbox has no source, so it receives messages only from `process` and the database"
+            );
+        }
         if cx.settings.listen_notify {
-            tasks.push(tokio::spawn(listen(Arc::clone(cx))));
+            tasks.push(tokio::spawn(listen(Arc::clone(dispatcher))));
         }
         for receiver in self.receivers {
-            tasks.push(tokio::spawn(receiver.run(Arc::clone(cx))));
+            tasks.push(tokio::spawn(receiver.run(Arc::clone(dispatcher))));
         }
         let handlers_ended = CancellationToken::new();
         tasks.extend(
@@ -190,8 +260,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 cut_off += joined(worker).await;
             }
             cx.stop.cancel();
+            self.processor.calls_ended().await;
             handlers_ended.cancel();
-            cx.delayed.emptied().await;
+            dispatcher.delayed.emptied().await;
             // A receiver ends when all that it received is settled.
             for task in tasks {
                 joined(task).await;
@@ -203,7 +274,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let cut_off = loop {
             let unstarted = async {
                 cx.stop.cancelled().await;
-                cx.queue.drain().await
+                dispatcher.queue.drain().await
             };
             tokio::select! {
                 biased;
@@ -211,7 +282,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 cut_off = &mut ending => break cut_off,
             }
         };
-        handed_back += nack(cx.queue.try_drain(), None).await;
+        handed_back += nack(dispatcher.queue.try_drain(), None).await;
         ShutdownReport {
             handed_back,
             cut_off,
@@ -238,13 +309,12 @@ impl<Db: InboxDatabase> fmt::Debug for Inbox<Db> {
             .collect();
         let handlers: Vec<_> = self
             .any_source
-            .handlers
-            .iter()
+            .handlers()
             .map(|handler| handler.spec)
             .collect();
         f.debug_struct("Inbox")
             .field("concurrency", &self.cx.concurrency)
-            .field("prefetch", &self.cx.prefetch)
+            .field("prefetch", &self.dispatcher.prefetch)
             .field("relays", &self.relay.is_some())
             .field("purges", &self.purge.is_some())
             .field("sources", &sources)

@@ -49,7 +49,7 @@
 //!
 //! | to run it | |
 //! |---|---|
-//! | [`Inbox`] | Receives messages and runs the handlers, until it is told to stop. |
+//! | [`Inbox`] | Receives messages and runs the handlers, or [processes](Inbox::process) one message that you pass to it. |
 //! | [`InboxBuilder`] | Takes sources, handlers and settings, and reports all that is wrong with them at once. |
 //! | [`brokers`] | Makes the sources and publishers: RabbitMQ, Kafka, NATS, SQS, Redis, webhooks. |
 //! | [`migrate`] | Creates or upgrades the inbox's tables. |
@@ -97,26 +97,28 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod admin;
+mod backoff;
 pub mod brokers;
 mod config;
 mod connection;
 #[cfg(feature = "dashboard")]
 mod console;
 mod db;
+mod dispatch;
 pub mod guide;
 mod inbox;
 mod maintenance;
-mod model;
 mod observe;
 pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
-mod receive;
+mod settings;
 mod signal;
+mod stored;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod wait;
+mod wording;
 
 #[doc(inline)]
 pub use admin::{Admin, AdminError};
@@ -127,10 +129,11 @@ pub use console::Dashboard;
 #[doc(hidden)]
 pub use console::cli;
 pub use db::{InboxDatabase, MigrationError};
+pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables};
-pub use model::{PurgePolicy, Retention, RetryPolicy};
 pub use observe::{LOG_FILTER, Monitor};
+pub use settings::{CircuitBreaker, PurgePolicy, Retention, RetryPolicy};
 pub use signal::shutdown_signal;
 
 #[doc(hidden)]

@@ -13,15 +13,18 @@ use tokio::task::JoinHandle;
 
 use crate::config::{BuildError, InboxBuilder};
 use crate::db::{InboxDatabase, MigrationError};
+use crate::dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::inbox::{Inbox, ShutdownReport};
 use crate::maintenance::migrate_boxed;
 
 type Building<Db> = BoxFuture<'static, Result<Inbox<Db>, BuildError>>;
+type Processing = BoxFuture<'static, Result<Outcome, ProcessError>>;
 type Migrating<'a> = BoxFuture<'a, Result<(), MigrationError>>;
 
 struct EntryPoints<Db: InboxDatabase> {
     build: fn(InboxBuilder<Db>) -> Building<Db>,
     spawn: fn(Inbox<Db>) -> JoinHandle<ShutdownReport>,
+    process: fn(&Processor<Db>, ProcessRequest) -> Processing,
     migrate: for<'a> fn(&'a Pool<Db>, &'a Tables) -> Migrating<'a>,
 }
 
@@ -29,6 +32,7 @@ impl<Db: InboxDatabase> EntryPoints<Db> {
     const ALL: Self = Self {
         build: InboxBuilder::build_boxed,
         spawn: Inbox::spawn,
+        process: Processor::process_boxed,
         migrate: migrate_boxed,
     };
 }

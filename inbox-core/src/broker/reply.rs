@@ -11,7 +11,7 @@ use crate::message::Response;
 /// | the handler fails | counted, tried again | counted, nacked; parked once the delays are long | refused |
 /// | the handler asks for a later try | tried again then | parked | nacked |
 /// | an outage | waits | waits | waits while the client does |
-/// | nothing but refusals comes out | pauses | goes on | goes on |
+/// | every message fails permanently | the circuit breaker opens | goes on | goes on |
 /// | a copy is in work | waits | waits, or is nacked | refused |
 /// | another payload under a known id | duplicate | duplicate | refused |
 ///

@@ -8,8 +8,8 @@ use super::validate::check_filter;
 use super::{Admin, AdminError, Filter, Progress};
 use crate::connection::release;
 use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
-use crate::model::{Context, Registered};
 use crate::process;
+use crate::process::{Context, Registered};
 
 /// How many messages are in memory at a time.
 const BATCH_SIZE: usize = 32;

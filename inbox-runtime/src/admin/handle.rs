@@ -16,8 +16,8 @@ use crate::db::{
     TransactionOptions,
 };
 use crate::maintenance::inspect;
-use crate::model::Context;
 use crate::observe::Clock;
+use crate::process::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -35,6 +35,6 @@ pub use crate::db::{
     StoredEntry, Unfinished, UnknownReason, WaitingEntry,
 };
 pub use crate::maintenance::reports::MessageCounts;
-pub use crate::model::Subscription;
+pub use crate::settings::Subscription;
 #[doc(inline)]
 pub use inbox_core::InvalidDocument;

@@ -7,8 +7,8 @@ use crate::connection::{ClosedUnlessDone, limited};
 use crate::db::{Expiring, InboxDatabase, SurveyRows};
 use crate::maintenance::Retentions;
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
-use crate::model::PurgePolicy;
 use crate::observe::Clock;
+use crate::settings::PurgePolicy;
 
 /// The number at which counting stops, for each table.
 const MAX_COUNT: u64 = 1_000_000;

@@ -7,7 +7,7 @@ use super::{Admin, AdminError};
 use crate::db::{Filed, InboxDatabase, Report, ReportRows, SurveyRows, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
-use crate::model::Subscription;
+use crate::settings::Subscription;
 
 /// How many minutes of history a status has.
 const MINUTES: usize = 60;

@@ -4,24 +4,27 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
-use tokio::sync::mpsc;
+use inbox_core::{BrokerInfo, Capabilities, ConsumerName, IdSource, Isolation, Peer};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
 use crate::db::{InboxDatabase, Layout, TransactionOptions};
+use crate::dispatch::{
+    Backlog, Breaker, BrokerReceiver, DIRECT, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
+    Route, SourceChecks, Subscriber, UNROUTED_LANE,
+};
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter, Retentions};
-use crate::model::{
-    Attempts, Backlog, Context, Flag, Job, LaneBacklog, Registered, Route, Sharing, SharingLimits,
-    SubscriptionCounter, UNROUTED_LANE, listens_to,
-};
 use crate::observe::{
     Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
 };
 use crate::outbox::Relay;
-use crate::receive::{BrokerReceiver, Poller, SourceChecks};
-use crate::wait::{Delayed, Exclusive, InFlight, Queue};
+use crate::process::{
+    Attempts, Context, Exclusive, Registered, Sharing, SharingLimits, listens_to,
+};
+use crate::settings::SubscriptionCounter;
+use crate::stored::Poller;
 
 /// How long after a handler's time limit the server ends an idle transaction by itself.
 const IDLE_MARGIN: Duration = Duration::from_secs(30);
@@ -49,31 +52,35 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let candidates = std::mem::take(&mut config.handlers).into_iter();
     let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
+    let unrouted = Arc::new(Counters::new(""));
     let any_source = Route {
         source: String::new(),
         system: "inbox",
         capabilities: Capabilities::new(),
         id_sources: Vec::new(),
         id_scope: None,
-        handlers: handlers.collect::<Option<_>>()?,
+        subscribers: handlers.collect::<Option<_>>()?,
         ignored: Arc::new(config.ignored.clone()),
-        unrouted: Arc::new(Counters::new("", u32::MAX)),
+        breaker: Arc::new(Breaker::new(None, &unrouted)),
+        unrouted,
     };
     let mut receivers = Vec::new();
     for ((name, source), (learned, demands)) in
         std::mem::take(&mut config.sources).into_iter().zip(asked)
     {
+        let unrouted = Arc::new(Counters::new(""));
         let mut route = Route {
             system: source.system(),
             id_sources: source.id_sources(),
             id_scope: config.scope_of(&name, &*source),
             source: name,
-            unrouted: Arc::new(Counters::new("", config.settings.pause_after)),
+            breaker: Arc::new(Breaker::new(config.settings.breaker, &unrouted)),
+            unrouted,
             ..any_source.with(learned.capabilities)
         };
         route
-            .handlers
-            .retain(|handler| listens_to(&handler.spec, &route.source));
+            .subscribers
+            .retain(|it| listens_to(&it.handler.spec, &route.source));
         receivers.push(BrokerReceiver {
             watch: Arc::new(SourceTracker {
                 health: ConditionTracker::default(),
@@ -93,7 +100,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let cx = Arc::new(Context {
         settings: config.settings,
         concurrency,
-        prefetch,
         state: config.state,
         pool: config.pool,
         begin: layout.begin_text(&TransactionOptions {
@@ -102,12 +108,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
             idle_limit: IDLE_MARGIN,
         }),
         layout: Arc::new(layout),
-        in_flight: InFlight::new(Arc::clone(&queue)),
-        delayed: Delayed::new(Arc::clone(&queue), stop.clone()),
-        queue,
         exclusive: [Exclusive::default(), Exclusive::default()],
-        to_store,
-        backlog,
+        published: Notify::new(),
         without_relay: relay.is_none().then(Once::new),
         monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
         clock,
@@ -118,8 +120,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
     });
     let retentions = Retentions::longest(records.retentions());
     let interval = cx.settings.report_interval;
-    let reporter = interval
-        .map(|interval| Reporter::new(Arc::clone(&cx), interval, any_source.handlers.clone()));
+    let reporter = interval.map(|interval| {
+        Reporter::new(
+            Arc::clone(&cx),
+            interval,
+            any_source.handlers().cloned().collect(),
+        )
+    });
     let purge = cx
         .settings
         .retention
@@ -130,8 +137,17 @@ pub(super) fn assemble<Db: InboxDatabase>(
             policy,
             retentions,
         });
+    let dispatcher = Arc::new(Dispatcher::new(
+        Arc::clone(&cx),
+        prefetch,
+        queue,
+        to_store,
+        backlog,
+    ));
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&cx))),
+        poller: Some(Poller::new(Arc::clone(&dispatcher))),
+        processor: processor(&cx, &any_source, &receivers),
+        dispatcher,
         cx,
         receivers,
         any_source,
@@ -141,6 +157,27 @@ pub(super) fn assemble<Db: InboxDatabase>(
         records,
         reporter,
     })
+}
+
+fn processor<Db: InboxDatabase>(
+    cx: &Arc<Context<Db>>,
+    any_source: &Route<Db>,
+    receivers: &[BrokerReceiver<Db>],
+) -> Processor<Db> {
+    // The caller puts the id into `Envelope::id`, wherever the broker would have carried it.
+    let for_calls = |route: &Route<Db>| {
+        let mut route = route.clone();
+        route.id_sources.push(IdSource::Property);
+        route
+    };
+    let mut direct = for_calls(any_source);
+    direct.source = DIRECT.to_owned();
+    direct
+        .subscribers
+        .retain(|it| it.handler.spec.from.is_empty());
+    let sources = receivers.iter().map(|receiver| &receiver.route);
+    let sources = sources.filter(|route| route.capabilities.peer != Peer::Client);
+    Processor::new(Arc::clone(cx), direct, sources.map(for_calls).collect())
 }
 
 fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
@@ -188,7 +225,7 @@ fn register<Db: InboxDatabase>(
     layout: &Layout<Db>,
     consumers: &[&str],
     candidate: Candidate<Db>,
-) -> Option<Arc<Registered<Db>>> {
+) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
     let begin = |claim_timeout| {
         layout.begin_text(&TransactionOptions {
@@ -197,9 +234,8 @@ fn register<Db: InboxDatabase>(
             idle_limit: spec.timeout.saturating_add(IDLE_MARGIN),
         })
     };
-    Some(Arc::new(Registered {
+    let handler = Arc::new(Registered {
         consumer: ConsumerName::new(spec.consumer).ok()?,
-        lane: UNROUTED_LANE + 1 + consumers.iter().position(|name| *name == spec.consumer)?,
         spec,
         function: candidate.handler,
         begin: begin(settings.claim_timeout),
@@ -218,13 +254,19 @@ fn register<Db: InboxDatabase>(
                 deliveries: 0.into(),
             })
             .collect(),
-        first_without_key: Once::new(),
         sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
             SharingLimits::NONE
         } else {
             config.sharing()
         }),
-        counters: Arc::new(Counters::new(spec.consumer, settings.pause_after)),
+        counters: Arc::new(Counters::new(spec.consumer)),
+    });
+    Some(Arc::new(Subscriber {
+        lane: UNROUTED_LANE + 1 + consumers.iter().position(|name| *name == spec.consumer)?,
+        breaker: Breaker::new(settings.breaker, &handler.counters),
+        store_breaker: Breaker::new(settings.breaker, &handler.counters),
+        missing_key_warning: Once::new(),
+        handler,
     }))
 }
 
@@ -234,7 +276,7 @@ fn monitor<Db: InboxDatabase>(
     relay: Option<Arc<RelayTracker>>,
     stop: CancellationToken,
 ) -> Monitor {
-    let handlers = any_source.handlers.iter();
+    let handlers = any_source.handlers();
     let consumers =
         handlers.map(|handler| (handler.consumer.to_string(), Arc::clone(&handler.counters)));
     let routes = receivers.iter().map(|receiver| &receiver.route);

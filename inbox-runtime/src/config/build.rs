@@ -12,11 +12,11 @@ use super::assemble::assemble;
 use super::checks;
 use super::values::Config;
 use crate::db::{InboxDatabase, Inspection, Layout, Requisites, Severity};
+use crate::dispatch::{SourceChecks, Storable};
 use crate::inbox::Inbox;
 use crate::maintenance::{inspect, migrate_tables};
-use crate::model::{FEW_ATTEMPTS, listens_to};
 use crate::observe::Clock;
-use crate::receive::{SourceChecks, Storable};
+use crate::process::{FEW_ATTEMPTS, listens_to};
 
 /// How long a broker may take to report its settings before the inbox is built without them.
 const LEARN_LIMIT: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use super::build::{BuildError, build};
 use super::values::{Candidate, Config};
 use crate::db::InboxDatabase;
 use crate::inbox::Inbox;
-use crate::model::{RelayPolicy, Retention, RetryPolicy};
 use crate::observe::{Propagator, Traces};
+use crate::settings::{CircuitBreaker, RelayPolicy, Retention, RetryPolicy};
 
 impl<Db: InboxDatabase> Inbox<Db> {
     /// Starts the configuration of an inbox on the database of `pool`.
@@ -299,15 +299,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// After how many refusals in a row, without a success between them, a handler or a source pauses (default 10;
-    /// `u32::MAX`: never). It keeps a mistake in a deploy from draining a queue into the dead letters.
+    /// Configures the [`CircuitBreaker`], or switches it off with `None`.
     ///
-    /// A refusal is a message that has no handler or no id, cannot be decoded, is rejected, has used up its attempts,
-    /// or keeps meeting a schema that does not fit. During a pause such messages stay unacked, and when they have
-    /// filled the [prefetch](Self::prefetch), the source delivers no more. One of them is tried each second, and any
-    /// success ends the pause. It is logged as an error and shown in [`Health`](crate::monitor::Health).
-    pub const fn pause_after(mut self, messages: u32) -> Self {
-        self.config.settings.pause_after = messages;
+    /// By default, it opens after 10 permanent failures in a row, and then tries one new message per second.
+    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        self.config.settings.breaker = breaker.into();
         self
     }
 

@@ -35,7 +35,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         settings.retry.max_delay_in_memory = Duration::from_millis(1);
         // One that a crashed process had asked for may be granted after the kit has ended the others.
         settings.lease = Duration::from_secs(5);
-        settings.pause_after = u32::MAX;
+        settings.breaker = None;
         settings.listen_notify = false;
         settings.report_interval = None;
         let tables = config.tables.clone();

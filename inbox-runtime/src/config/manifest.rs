@@ -6,7 +6,8 @@ use inbox_core::HandlerSpec;
 
 use super::values::Config;
 use crate::db::InboxDatabase;
-use crate::model::{IdRule, RoutingEntry, Subscription, listens_to};
+use crate::process::listens_to;
+use crate::settings::{IdRule, RoutingEntry, Subscription};
 
 impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn routing_table(&self) -> BTreeSet<RoutingEntry> {

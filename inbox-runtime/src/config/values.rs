@@ -9,8 +9,9 @@ use inbox_core::{HandlerOn, HandlerSpec, Peer, Publisher, Requirements, Source, 
 use sqlx::Pool;
 
 use crate::db::InboxDatabase;
-use crate::model::{Settings, SharingLimits};
 use crate::observe::{StepHook, Traces};
+use crate::process::SharingLimits;
+use crate::settings::Settings;
 
 /// How many messages share a transaction by default.
 const SHARING: usize = 16;

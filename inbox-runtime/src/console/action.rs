@@ -6,7 +6,7 @@ use crate::admin::{
     Admin, AdminError, BulkReport, Filter, OutboxSize, Progress, ReplayOutcome, ReplayRequest,
 };
 use crate::db::InboxDatabase;
-use crate::model::in_words;
+use crate::wording::in_words;
 
 #[derive(Debug)]
 pub(super) enum Action {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::connection::{STATEMENT_LIMIT, limited, read};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention};
-use crate::model::{Context, Retention, RoutingEntry};
+use crate::process::Context;
+use crate::settings::{Retention, RoutingEntry};
 
 /// How often a running process compares the rows with its configuration. Otherwise, an old version that restarts
 /// during a deploy would leave its retention behind, and a restored backup would keep an outdated one.

@@ -7,10 +7,11 @@ use inbox_core::__private::ErrorClass;
 use sqlx::pool::PoolConnection;
 
 use super::reports::Retentions;
+use crate::backoff;
 use crate::connection::{ClosedUnlessDone, limited};
 use crate::db::{Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
-use crate::model::{Context, PurgePolicy};
-use crate::wait::backoff;
+use crate::process::Context;
+use crate::settings::PurgePolicy;
 
 /// How long a batch may take before its connection is closed; its statements end earlier.
 pub(crate) const BATCH_LIMIT: Duration = Duration::from_secs(60);

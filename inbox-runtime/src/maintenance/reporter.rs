@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::reports::{MessageCounts, ProcessReport, Retentions, TablesReport};
 use crate::connection::{Checkout, limited};
 use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
-use crate::model::{Context, Registered};
 use crate::observe::{Condition, Counts, record_table_stats};
+use crate::process::{Context, Registered};
 
 /// How long a minute's figures are kept.
 const HISTORY: Duration = Duration::from_mins(62);

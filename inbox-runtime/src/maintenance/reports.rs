@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::db::{
     ConsumerRows, Expiring, InboxDatabase, RecordedRetention, Report, TableSize, Unfinished,
 };
-use crate::model::Subscription;
 use crate::observe::Counts;
+use crate::settings::Subscription;
 
 /// One process in one minute.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::event::Event;
 use super::metrics::Meters;
-use super::refusals::{Every, Refusals};
+use super::throttle::Every;
 
 /// After so many failed tries in a row, or dead letters in a series, somebody should look.
 pub(super) const TOO_MANY: u32 = 10;
@@ -78,22 +78,19 @@ pub(crate) struct Counters {
     failed_in_a_row: AtomicU32,
     /// When the last dead letter was made, and which of its series it was.
     series: Mutex<Option<(Instant, u32)>>,
-    pub(crate) refusals: Refusals,
-    /// Apart, because a slow stored handler may have no success for long while many good messages are stored.
-    pub(crate) refusals_on_receipt: Refusals,
+    pub(crate) open_breakers: AtomicU32,
     /// When a message that has been failing for long is logged as an error.
     pub(crate) alarm: Every,
 }
 
 impl Counters {
-    pub(crate) fn new(consumer: &str, pause_after: u32) -> Self {
+    pub(crate) fn new(consumer: &str) -> Self {
         Self {
             events: Default::default(),
             meters: Meters::new(consumer),
             failed_in_a_row: AtomicU32::new(0),
             series: Mutex::default(),
-            refusals: Refusals::new(pause_after),
-            refusals_on_receipt: Refusals::new(pause_after),
+            open_breakers: AtomicU32::new(0),
             alarm: Every::new(Duration::from_mins(1)),
         }
     }
@@ -125,8 +122,8 @@ impl Counters {
         series
     }
 
-    pub(super) fn is_paused(&self) -> bool {
-        self.refusals.is_paused() || self.refusals_on_receipt.is_paused()
+    pub(super) fn has_open_breaker(&self) -> bool {
+        self.open_breakers.load(Relaxed) > 0
     }
 
     pub(super) fn is_failing(&self) -> bool {

@@ -17,12 +17,11 @@ pub struct Health {
     pub database: Condition,
     /// Each source by its name.
     pub sources: Vec<(String, Condition)>,
-    /// Sources that deliver nothing but types that no handler takes
-    /// ([`pause_after`](crate::InboxBuilder::pause_after)).
-    pub paused_sources: Vec<String>,
-    /// Consumers with a handler that refuses every message ([`pause_after`](crate::InboxBuilder::pause_after)).
-    pub paused_consumers: Vec<String>,
-    /// Consumers with a handler whose last ten tries all failed, as when a partner is away. Like a pause, it is shown
+    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open, because no handler takes their messages.
+    pub sources_with_open_breaker: Vec<String>,
+    /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
+    pub consumers_with_open_breaker: Vec<String>,
+    /// Consumers with a handler whose last ten tries all failed, as when a partner is away. It is shown
     /// until this instance has a success of its own.
     pub failing_consumers: Vec<String>,
     /// Dead letters since the last minute without one, as when one type among several has no handler.
@@ -45,7 +44,7 @@ impl Health {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, paused, failing, stuck or at fault, and from ten recent dead letters on.
+    /// Must somebody look? Yes if anything is down, open, failing, stuck or at fault, and from ten recent dead letters on.
     /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
@@ -71,13 +70,13 @@ impl Health {
         for (kind, names, state) in [
             (
                 "source",
-                &self.paused_sources,
-                "is paused: no handler takes its messages",
+                &self.sources_with_open_breaker,
+                "has an open circuit breaker: no handler takes its messages",
             ),
             (
                 "consumer",
-                &self.paused_consumers,
-                "is paused: it refuses every message",
+                &self.consumers_with_open_breaker,
+                "has an open circuit breaker: every recent message failed permanently",
             ),
             (
                 "consumer",

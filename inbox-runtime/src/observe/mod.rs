@@ -7,9 +7,9 @@ mod event;
 mod health;
 mod metrics;
 mod monitor;
-mod refusals;
 mod relay;
 mod step;
+mod throttle;
 mod trace;
 
 pub use alerts::LOG_FILTER;
@@ -23,7 +23,6 @@ pub use health::{Condition, Health};
 pub(crate) use metrics::{SourceMeters, record_table_stats};
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
-pub(crate) use refusals::Refusals;
 pub use relay::RelayStatus;
 pub(crate) use relay::RelayTracker;
 #[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]

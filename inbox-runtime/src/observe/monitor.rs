@@ -103,7 +103,6 @@ impl Monitor {
     #[must_use]
     pub fn health(&self) -> Health {
         let state = &*self.0;
-        let is_paused = Counters::is_paused;
         let sources = state.sources.iter();
         let all = state.consumers.iter().chain(&state.unrouted);
         let fault = lock(&state.fault).clone();
@@ -113,8 +112,8 @@ impl Monitor {
             sources: sources
                 .map(|(name, source)| (name.clone(), source.health.condition()))
                 .collect(),
-            paused_sources: names(&state.unrouted, is_paused),
-            paused_consumers: names(&state.consumers, is_paused),
+            sources_with_open_breaker: names(&state.unrouted, Counters::has_open_breaker),
+            consumers_with_open_breaker: names(&state.consumers, Counters::has_open_breaker),
             failing_consumers: names(&state.consumers, Counters::is_failing),
             recent_dead_letters: all
                 .map(|(_, counters)| counters.recent_dead_letters())
@@ -145,7 +144,10 @@ impl Monitor {
             for ((_, source), (_, condition)) in self.0.sources.iter().zip(&health.sources) {
                 source.meters.show(*condition == Condition::Up);
             }
-            let stopped = [&health.paused_consumers, &health.failing_consumers];
+            let stopped = [
+                &health.consumers_with_open_breaker,
+                &health.failing_consumers,
+            ];
             let consumers = self.0.consumers.iter();
             let consumers = consumers
                 .map(|(name, _)| (&**name, stopped.iter().any(|names| names.contains(name))));
@@ -196,7 +198,7 @@ mod tests {
     #[test]
     fn handlers_of_one_consumer_are_counted_together() {
         let counted = |name: &str, events: &[Event]| {
-            let counters = Counters::new(name, u32::MAX);
+            let counters = Counters::new(name);
             events.iter().for_each(|event| counters.count(*event));
             (name.to_owned(), Arc::new(counters))
         };

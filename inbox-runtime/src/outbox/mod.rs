@@ -7,7 +7,7 @@ mod schedule;
 mod send;
 mod task;
 
-pub use crate::model::RelayPolicy;
+pub use crate::settings::RelayPolicy;
 #[doc(inline)]
 pub use inbox_core::{CAUSATION_ID, Publishing};
 pub(crate) use task::Relay;

@@ -6,8 +6,9 @@ use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Attempt;
 use crate::db::{FailureText, Fate, InboxDatabase};
-use crate::model::{Context, RelayPolicy};
 use crate::observe::{RelayTracker, Step};
+use crate::process::Context;
+use crate::settings::RelayPolicy;
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);
 const MAX_DELAY: Duration = Duration::from_secs(10);

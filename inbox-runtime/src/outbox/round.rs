@@ -8,9 +8,9 @@ use super::outcome::{outage, outcome_of, report};
 use super::schedule::linger;
 use super::send::{Attempt, SendReport};
 use super::task::Task;
+use crate::backoff;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::db::{Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
-use crate::wait::backoff;
 
 /// The longest pause after a round that has found no broker. It may be only one destination that is down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);

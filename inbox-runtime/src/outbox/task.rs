@@ -12,11 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::schedule::Schedule;
 use super::send::Sender;
+use crate::backoff;
 use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
 use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
-use crate::model::Context;
 use crate::observe::{Clock, RelayTracker};
-use crate::wait::backoff;
+use crate::process::Context;
 
 /// How long a round waits for that of another relay before it asks again.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -145,7 +145,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             }
             tokio::select! {
                 biased;
-                () = self.cx.backlog.published.notified() => self.has_pending = true,
+                () = self.cx.published.notified() => self.has_pending = true,
                 () = self.relay.sender.wait_for_late_results() => self.has_due = true,
                 () = tokio::time::sleep_until(self.schedule.poll_at().into()) => return,
                 Ok(()) = self.relay.writes.changed() => self.has_pending = self.schedule.note_write(Instant::now()),

@@ -5,13 +5,16 @@ use std::time::Instant;
 
 use inbox_core::{Envelope, Incoming, MessageId};
 
-use super::steps::{Fence, call};
-use super::worker::{Asked, Begun, Failure, Unhandled};
+use super::call::Unhandled;
+use super::context::Context;
+use super::failure::Failure;
+use super::handler::{Registered, handler_of_row};
+use super::stages::{Fence, call};
+use super::suspended::{Request, Suspended};
 use crate::connection::{STATEMENT_LIMIT, limited, reuse_or_open, rolled_back};
 use crate::db::{
     Claim, ClaimKey, Claims, FailureText, InboxDatabase, RowKey, Session, StoredContent,
 };
-use crate::model::{Context, Registered, handler_of_row};
 
 /// Runs the handler of one stored message and rolls back. The inner error says why the message would fail.
 ///
@@ -51,6 +54,7 @@ fn identify<'a, Db: InboxDatabase>(
     let type_name = envelope.type_name();
     let handler = handler_of_row(
         handlers,
+        |handler| &handler.spec,
         &row.consumer,
         &content.source,
         type_name.as_deref(),
@@ -80,8 +84,8 @@ async fn transact<Db: InboxDatabase>(
     limited(limit, "the claim", session.begin_rehearsal(&claims)).await?;
     let called;
     if handler.spec.has_steps {
-        let begun = recall_steps(cx, handler, &mut session, message).await?;
-        (session, called) = match begun.finish(cx, session).await {
+        let suspended = recall_steps(cx, handler, &mut session, message).await?;
+        (session, called) = match suspended.finish(cx, session).await {
             Ok(finished) => finished,
             Err(failure) => return Ok((None, Err(failure))),
         };
@@ -113,14 +117,14 @@ async fn recall_steps<Db: InboxDatabase>(
     handler: &Registered<Db>,
     session: &mut Session<Db>,
     message: Incoming<'_>,
-) -> sqlx::Result<Box<Begun<Db>>> {
+) -> sqlx::Result<Box<Suspended<Db>>> {
     let key = ClaimKey {
         consumer: handler.consumer.as_str(),
         message_id: message.id().as_str(),
     };
-    let mut begun = Begun::new(cx, handler, message).await;
-    while let Some(asked) = begun.run(cx, Instant::now() + STATEMENT_LIMIT).await {
-        let Asked::Start(step, reply) = asked else {
+    let mut suspended = Suspended::new(cx, handler, message).await;
+    while let Some(request) = suspended.run(cx, Instant::now() + STATEMENT_LIMIT).await {
+        let Request::Start(step, reply) = request else {
             continue;
         };
         match limited(
@@ -130,13 +134,13 @@ async fn recall_steps<Db: InboxDatabase>(
         )
         .await?
         {
-            None => begun.fail(format!(
+            None => suspended.fail(format!(
                 "the step {step:?} has no answer yet, and a dry run makes no call"
             )),
             remembered => _ = reply.send(remembered),
         }
     }
-    Ok(begun)
+    Ok(suspended)
 }
 
 /// Finds out whether the transaction would commit.

@@ -1,14 +1,39 @@
-//! The one way through, from the queue to the ack. Begin with `path.rs`.
+//! Runs messages through their handler in a claim-first transaction. Start with `pipeline.rs`.
+//!
+//! This module takes messages and a connection, and returns outcomes. Its callers decide where messages come from, where
+//! they wait, and when they are acknowledged.
 
+mod attempts;
+mod call;
+mod connection;
+mod context;
 mod dry_run;
-mod outside;
-mod path;
+mod exclusive;
+mod failure;
+mod group;
+mod handler;
+mod message;
+mod outcome;
+mod pipeline;
 mod recover;
+mod report;
+mod sharing;
+mod stages;
 mod steps;
-mod store;
-mod worker;
+mod suspended;
 
+pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
+pub(crate) use connection::Connection;
+pub(crate) use context::Context;
 pub(crate) use dry_run::dry_run;
-pub(crate) use path::run_worker;
-pub(crate) use store::run_store;
-pub(crate) use worker::nack;
+pub(crate) use exclusive::{Exclusive, Permit};
+pub(crate) use group::{Group, Lookahead, NextGroup, NoLookahead, claims};
+pub(crate) use handler::{Registered, handler_of_row, listens_to, takes_type};
+pub(crate) use message::{History, LeasedRow, Message, Revocable};
+pub(crate) use outcome::{Finished, Outcome, Retry};
+pub(crate) use pipeline::process;
+pub(crate) use recover::{
+    Invalid, dead_letter_invalid, dead_letter_other_payload, park, park_unidentified,
+};
+pub(crate) use report::{infrastructure, not_stored};
+pub(crate) use sharing::{Sharing, SharingLimits};

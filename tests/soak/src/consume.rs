@@ -136,7 +136,7 @@ impl Process {
             )
             // Longer delays are waited for in the database.
             // Those that always fail may be the last ones left.
-            .pause_after(u32::MAX)
+            .circuit_breaker(None)
             .on_step(move |step, id| process.reach(step, id))
     }
 

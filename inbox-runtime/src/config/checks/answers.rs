@@ -6,7 +6,8 @@ use inbox_core::{IdFrom, Peer};
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
-use crate::model::{list, listens_to, place};
+use crate::process::listens_to;
+use crate::wording::{list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let mut problems = Vec::new();

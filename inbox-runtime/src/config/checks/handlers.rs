@@ -4,7 +4,8 @@ use inbox_core::{
     ConsumerName, HandlerSpec, IdFrom, Isolation, OnDeadLetter, RetryDelays, broker_side_identifier,
 };
 
-use crate::model::{RetryPolicy, list, place};
+use crate::settings::RetryPolicy;
+use crate::wording::{list, place};
 
 pub(super) fn handlers(
     specs: &[HandlerSpec],

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::model::{MAX_RETENTION, MIN_RETENTION, Settings, in_words, out_of_range};
+use crate::settings::{MAX_RETENTION, MIN_RETENTION, Settings};
+use crate::wording::{in_words, out_of_range};
 
 pub(super) fn times(settings: &Settings) -> Vec<String> {
     let (ms, minutes, hours) = (

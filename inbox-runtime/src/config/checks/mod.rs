@@ -10,7 +10,8 @@ use inbox_core::HandlerSpec;
 use self::sources::SourceFacts;
 use super::values::Config;
 use crate::db::InboxDatabase;
-use crate::model::{PurgePolicy, list, place};
+use crate::settings::PurgePolicy;
+use crate::wording::{list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let settings = &config.settings;
@@ -76,11 +77,6 @@ fn missing<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     }
     if config.handlers.is_empty() {
         problems.push("no handler is registered; add `.register(name::handler())`".to_owned());
-    }
-    // A process may do nothing but work on what others have stored.
-    let only_works = !config.handlers.is_empty() && config.specs().all(|spec| spec.is_stored());
-    if config.sources.is_empty() && !only_works {
-        problems.push("no source is given; add `.source(\"name\", ..)`".to_owned());
     }
     problems
 }
@@ -205,11 +201,12 @@ fn contradictions<Db: InboxDatabase>(config: &Config<Db>, specs: &[HandlerSpec])
                 ));
         }
     }
-    if config.settings.pause_after == 0 {
-        problems.push(
-            "pause_after(0) would keep every dead letter from being made; give 1 or more"
-                .to_owned(),
-        );
-    }
+    problems.extend(
+        config
+            .settings
+            .breaker
+            .iter()
+            .flat_map(|breaker| breaker.problems()),
+    );
     problems
 }

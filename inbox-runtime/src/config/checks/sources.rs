@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::{HandlerSpec, IdFrom, IdSource, Reservation, broker_side_identifier};
 
-use crate::model::{list, listens_to};
+use crate::process::listens_to;
+use crate::wording::list;
 
 /// A source as the checks see it.
 #[derive(Debug)]

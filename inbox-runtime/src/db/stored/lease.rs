@@ -106,6 +106,11 @@ impl LeasedMessage {
         self.message_id.splitn(3, ':').nth(2)
     }
 
+    /// For a row without a consumer, returns `true` if it was parked, and `false` if it is a replayed dead letter.
+    pub fn is_unidentified(&self) -> bool {
+        self.message_id.starts_with("parked:")
+    }
+
     /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
         let payload = Bytes::from(row.bytes(5)?);

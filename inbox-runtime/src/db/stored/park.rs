@@ -39,6 +39,31 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(())
     }
 
+    /// Parks a message without a consumer and id for `delay`. With `only_for`, no other consumer gets it.
+    pub async fn park_unidentified(
+        &mut self,
+        only_for: Option<&str>,
+        source: &str,
+        envelope: &Envelope,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        // `LeasedMessage::only_for` and `is_unidentified` read this.
+        let only_for = only_for.map(|name| format!(":{name}")).unwrap_or_default();
+        let key = ClaimKey {
+            consumer: "",
+            message_id: &format!("parked:{:032x}{only_for}", fastrand::u128(..)),
+        };
+        self.park(
+            &WaitingMessage {
+                key,
+                source,
+                envelope,
+            },
+            delay,
+        )
+        .await
+    }
+
     /// The payload of the message that is still to be tried under a key.
     pub async fn open_payload(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Vec<u8>>> {
         let select = format!(

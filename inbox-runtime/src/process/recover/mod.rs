@@ -1,82 +1,86 @@
-//! What becomes of messages whose transaction did not succeed: tried again, parked, or a dead letter.
+//! Handles a transaction that did not succeed: counts an attempt, writes a dead letter, or asks for a retry.
+//!
+//! `policy.rs` decides, and the other files act.
 
 mod attempt;
-mod client;
 mod dead_letter;
-mod doubt;
-mod failure;
+mod failed;
+mod in_doubt;
 mod park;
-mod pause;
+mod policy;
 mod reclaim;
-mod witness;
 
-use std::time::Instant;
-
-use inbox_core::Peer;
-
-pub(super) use self::dead_letter::{other_payload, refuse};
 use crate::db::{FailureText, FoundClaim, InboxDatabase};
-use crate::model::{Outcome, Retry};
-use crate::process::worker::{Abort, Barred, Group, Worker};
+use inbox_core::Reply;
 
-/// The outcome of a group that a step has aborted.
+pub(crate) use self::dead_letter::{Invalid, dead_letter_invalid, dead_letter_other_payload};
+pub(crate) use self::park::{park, park_unidentified};
+use super::connection::Connection;
+use super::failure::{Abort, Blocked};
+use super::group::Group;
+use super::outcome::{Outcome, Retry};
+use crate::observe::Event;
+
+/// Returns the outcome of a group that a stage has aborted.
 pub(super) async fn recover<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    group: &mut Group<Db>,
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
     abort: Abort<Db>,
 ) -> Outcome {
-    worker.put_back_next();
     let (handler, member) = group.first();
-    let has_client = member.job.peer() == Peer::Client;
+    let message = &mut member.message;
     match abort {
         Abort::Retry(retry) => Err(retry),
-        Abort::Failed(failure) => failure::failed(worker, group, &failure).await,
-        Abort::UnknownCommit(error) => doubt::unknown_commit(worker, group, &error).await,
-        Abort::Barred(why, session) if has_client => {
-            worker.roll_back(*session).await;
-            Err(client::barred(&mut member.job, &why))
+        Abort::Failed(failure) => failed::failed(conn, group, &failure).await,
+        Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
+        Abort::Collision if message.is_request => {
+            message.counters.count(Event::Collision);
+            Err(message.refuse(Reply::OtherPayload))
         }
-        Abort::Collision if has_client => Err(client::collision(&mut member.job)),
-        Abort::Barred(Barred::DeadLetter, session) => {
-            dead_letter::blocked(worker, handler, member, *session).await
+        Abort::Collision => dead_letter::collision(conn, member).await,
+        Abort::Blocked(why, session) if message.is_request => {
+            conn.roll_back(*session).await;
+            Err(message.refuse(match why {
+                Blocked::Undecodable(text) => Reply::Invalid(text.as_str().to_owned()),
+                // These three are left by a copy from another source.
+                Blocked::Parked => Reply::InProgress,
+                Blocked::DeadLetter | Blocked::Exhausted => Reply::Failed,
+            }))
         }
-        Abort::Barred(Barred::Exhausted, session) => {
-            dead_letter::exhausted(worker, handler, member, *session).await
+        Abort::Blocked(Blocked::Undecodable(_) | Blocked::Exhausted, session)
+            if message.is_probe =>
+        {
+            conn.roll_back(*session).await;
+            Err(Retry::ProbeFailed { retry_after: None })
         }
-        Abort::Barred(Barred::Parked, session) => {
-            park::parked_already(worker, handler, member, *session).await
+        Abort::Blocked(Blocked::DeadLetter, session) => {
+            dead_letter::blocked(conn, handler, member, *session).await
         }
-        Abort::Barred(Barred::Undecodable(text), session) => {
-            dead_letter::undecodable(worker, handler, member, *session, &text).await
+        Abort::Blocked(Blocked::Exhausted, session) => {
+            dead_letter::exhausted(conn, handler, member, *session).await
         }
-        Abort::Collision => dead_letter::collision(worker, member).await,
+        Abort::Blocked(Blocked::Parked, session) => {
+            park::parked_already(conn, handler, member, *session).await
+        }
+        Abort::Blocked(Blocked::Undecodable(text), session) => {
+            dead_letter::undecodable(conn, handler, member, *session, &text).await
+        }
     }
 }
 
-/// Goes on with a recovery from an earlier pass. `None`: the message may run.
+/// Finishes the recovery of an earlier pass. Returns `None` if there is none, and the message may run.
 pub(super) async fn resume<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    group: &mut Group<Db>,
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
 ) -> Option<Outcome> {
-    let (handler, member) = group.first();
-    let job = &mut member.job;
-    if job.in_doubt.is_some() {
-        let resolving = async {
-            let failure = FailureText::new("It was an earlier run, which did not succeed.");
-            let session = worker.session().await?;
-            match doubt::resolve(worker, group, session).await? {
-                FoundClaim::Ours => Ok(doubt::report_committed(worker, group, &failure).await),
-                _ => Err(Retry::ALONE),
-            }
-        };
-        return Some(Box::pin(resolving).await);
-    }
-    if job.lost_connections > 0 {
-        Box::pin(witness::call(worker)).await;
-    }
-    let delay = job
-        .park_until
-        .take()?
-        .checked_duration_since(Instant::now())?;
-    Some(Box::pin(park::park(worker, handler, member, delay)).await)
+    group.members[0].message.history.in_doubt.as_ref()?;
+    let resolving = async {
+        let failure = FailureText::new("It was an earlier run, which did not succeed.");
+        let session = conn.session().await?;
+        match in_doubt::resolve(conn, group, session).await? {
+            FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure).await),
+            _ => Err(Retry::ALONE),
+        }
+    };
+    Some(Box::pin(resolving).await)
 }

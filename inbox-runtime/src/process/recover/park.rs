@@ -1,93 +1,88 @@
-//! A delay that is too long for memory, and that the broker cannot grant, is waited in the database.
+//! Parks a message: stores it in the database until its next attempt.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use inbox_core::MessageId;
 
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
 use crate::db::{InboxDatabase, Session, WaitingMessage};
-use crate::model::{Finished, Outcome, Registered, Retry};
-use crate::process::worker::{Barred, Member, Worker, report_collision, statement, storing};
+use crate::process::connection::Connection;
+use crate::process::failure::Blocked;
+use crate::process::group::Member;
+use crate::process::handler::Registered;
+use crate::process::message::Message;
+use crate::process::outcome::{Finished, Outcome};
+use crate::process::report::{report_collision, statement, storing};
 
-/// Lets a message wait: at its broker or in memory, which `settle` sees to, or else parked.
-pub(super) async fn wait<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
-    member: &mut Member<Db>,
-    delay: Duration,
-    why: Retry,
-) -> Outcome {
-    let fits_memory =
-        delay <= worker.cx.settings.retry.max_delay_in_memory && delay < member.job.time_left();
-    if fits_memory || member.job.broker_can_delay(delay, why) {
-        return Err(why);
-    }
-    park(worker, handler, member, delay).await
-}
+const PARKING: &str = "parking the message";
 
-/// Parks a message. If that fails, its next pass tries again in place of running the handler too early.
-pub(super) async fn park<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
+pub(crate) async fn park<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
-    member: &mut Member<Db>,
+    message: Message<'_>,
+    id: &MessageId,
     delay: Duration,
 ) -> Outcome {
-    let outcome = store(worker, handler, member, delay).await;
-    if outcome.is_err_and(|retry| retry != Retry::ALONE) {
-        member.job.park_until = Instant::now().checked_add(delay);
-    }
-    outcome
-}
-
-async fn store<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
-    handler: &Registered<Db>,
-    member: &mut Member<Db>,
-    delay: Duration,
-) -> Outcome {
-    let mut session = reclaim(worker, handler, member).await?;
+    let member = &mut Member::new(message, id);
+    let mut session = reclaim(conn, handler, member).await?;
     match member.stored_copy() {
-        Some(Barred::DeadLetter) => {
-            return dead_letter::blocked(worker, handler, member, session).await;
+        Some(Blocked::DeadLetter) => {
+            return dead_letter::blocked(conn, handler, member, session).await;
         }
-        Some(_) => return parked_already(worker, handler, member, session).await,
+        Some(_) => return parked_already(conn, handler, member, session).await,
         None => {}
     }
-    let message = WaitingMessage {
-        key: member.key(handler),
-        source: &member.job.route.source,
-        envelope: &member.job.envelope,
+    let waiting = WaitingMessage {
+        key: handler.key(id),
+        source: member.message.source,
+        envelope: member.message.envelope,
     };
+    let mut rows = session.messages();
     storing(
-        worker.cx,
-        &member.job,
-        "parking the message",
-        session.messages().park(&message, delay),
+        conn.cx,
+        &member.message,
+        PARKING,
+        rows.park(&waiting, delay),
     )
     .await?;
-    commit_without_claim(worker, session, message.key).await?;
-    worker.cx.backlog.scheduled.notify_one();
+    commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
 }
 
-/// A copy is parked and will be tried, so this delivery is not needed.
+/// Parks a message that has no handler or no id. It is routed and identified again when it is due.
+pub(crate) async fn park_unidentified<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    message: &Message<'_>,
+    delay: Duration,
+) -> Outcome {
+    let only_for = message.spec.map(|spec| spec.consumer);
+    let mut session = conn.open_transaction().await?;
+    let mut rows = session.messages();
+    let parking = rows.park_unidentified(only_for, message.source, message.envelope, delay);
+    storing(conn.cx, message, PARKING, parking).await?;
+    conn.commit(session).await.and(Ok(Finished::Parked))
+}
+
+/// Finishes a message whose copy is already parked, and will be tried.
 pub(super) async fn parked_already<Db: InboxDatabase>(
-    worker: &mut Worker<'_, Db>,
+    conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
-    member: &Member<Db>,
+    member: &Member<'_>,
     mut session: Session<Db>,
 ) -> Outcome {
-    let key = member.key(handler);
+    let key = handler.key(member.id);
     let parked = statement(
         "reading the parked message",
         session.messages().open_payload(key),
     )
     .await?;
-    worker.roll_back(session).await;
-    if parked.is_some_and(|parked| parked != member.job.envelope.payload) {
-        if worker.cx.settings.dead_letter_collisions {
-            return dead_letter::collision(worker, member).await;
+    conn.roll_back(session).await;
+    if parked.is_some_and(|parked| parked != member.message.envelope.payload) {
+        if conn.cx.settings.dead_letter_collisions {
+            return dead_letter::collision(conn, member).await;
         }
-        report_collision(&member.job, key, "waits for its next attempt");
+        report_collision(&member.message, key, "waits for its next attempt");
     }
     Ok(Finished::Parked)
 }

@@ -98,8 +98,8 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     pub fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
         let route = self.process.route(self.source.as_deref(), message);
         let type_name = message.type_name();
-        let takers = route.takers(type_name.as_deref());
-        let mut consumers = Vec::from_iter(takers.map(|handler| handler.spec.consumer));
+        let subscribers = route.subscribers_of(type_name.as_deref());
+        let mut consumers = Vec::from_iter(subscribers.map(|it| it.handler.spec.consumer));
         consumers.sort_unstable();
         consumers
     }

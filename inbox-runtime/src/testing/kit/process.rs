@@ -19,9 +19,11 @@ use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
 use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, TestRows};
+use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
-use crate::model::{Context, Route, list};
+use crate::process::Context;
 use crate::testing::patience::Patience;
+use crate::wording::list;
 
 /// For how long handlers may be at work without a break.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -31,6 +33,7 @@ const TICK: Duration = Duration::from_millis(1);
 
 pub(super) struct Process<Db: InboxDatabase> {
     pub(super) cx: Arc<Context<Db>>,
+    dispatcher: Arc<Dispatcher<Db>>,
     pub(super) broker: MemoryBroker,
     pub(super) tripwire: Arc<Tripwire>,
     pub(super) fault: Arc<StatementFault>,
@@ -71,7 +74,7 @@ impl<Db: InboxDatabase> Process<Db> {
                 .receivers
                 .iter()
                 .map(|receiver| receiver.route.clone());
-            drop(started.send(Ok((Arc::clone(&inbox.cx), Vec::from_iter(routes)))));
+            drop(started.send(Ok((Arc::clone(&inbox.dispatcher), Vec::from_iter(routes)))));
             inbox.run_until(std::future::pending()).await;
         };
         let end = CancellationToken::new();
@@ -79,9 +82,10 @@ impl<Db: InboxDatabase> Process<Db> {
         let log = tracing::dispatcher::get_default(Dispatch::clone);
         let thread = thread::spawn(move || _ = with_default(&log, || runtime().block_on(running)));
         let life = Life(end, Some(thread));
-        let (cx, routes) = or_panic(or_panic(start.await));
+        let (dispatcher, routes) = or_panic(or_panic(start.await));
         Self {
-            cx,
+            cx: Arc::clone(&dispatcher.cx),
+            dispatcher,
             broker,
             tripwire,
             fault,
@@ -123,7 +127,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let fits = |route: &&Route<Db>| match source {
             Some(source) => route.source == source,
             None => route
-                .takers(message.type_name().as_deref())
+                .subscribers_of(message.type_name().as_deref())
                 .next()
                 .is_some(),
         };
@@ -142,7 +146,7 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Works off what is due, or until a crash. Returns how long until more is due.
     pub(super) async fn work(&self) -> Option<Duration> {
-        let (mut patience, backlog) = (Patience::new(PATIENCE), &self.cx.backlog);
+        let (mut patience, backlog) = (Patience::new(PATIENCE), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
         while !self.life.0.is_cancelled() {
             // The broker first: a message leaves it only when the database has it.
@@ -193,7 +197,8 @@ impl<Db: InboxDatabase> Process<Db> {
             or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
         };
         let type_name = message.type_name();
-        for handler in route.takers(type_name.as_deref()) {
+        for subscriber in route.subscribers_of(type_name.as_deref()) {
+            let handler = &subscriber.handler;
             let Ok(id) = route.id_of(message, handler.spec.id) else {
                 outcomes.push(refused(
                     rows.last_dead_letter(DeadLetterReason::InvalidId).await,

@@ -189,7 +189,7 @@ async fn inbox<Db: TestDatabase>(
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)
-        .pause_after(u32::MAX)
+        .circuit_breaker(None)
         .report_interval(None) // Or a slow machine would have more packets.
         .retry(retry);
     register(builder).build().await.unwrap()

@@ -9,6 +9,8 @@ mod answers;
 mod batches;
 #[cfg(feature = "servers")]
 mod collisions;
+#[cfg(feature = "servers")]
+mod direct;
 mod duplicates;
 #[cfg(feature = "servers")]
 mod fan_out;

@@ -118,11 +118,11 @@ on_each_database! {
             order("m-1").to_document(), Db::in_seconds(-3600),
         )).await;
         let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.pause_after(1)).await;
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(1))).await;
         let late = format!("SELECT count(*) FROM inbox_messages WHERE status = 'pending' AND next_attempt_at > {}", Db::in_seconds(15));
         eventually("a long delay", || async { Db::number(&sandbox.pool, &late).await == 1 }).await;
         let health = stage.monitor.health();
-        assert!(health.fault.is_some() && health.paused_consumers.is_empty(), "{health:?}");
+        assert!(health.fault.is_some() && health.consumers_with_open_breaker.is_empty(), "{health:?}");
         stage.stop().await;
     }
 

@@ -177,7 +177,7 @@ on_each_database! {
             .first_delay(Duration::from_millis(10))
             .max_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.retry(retry).pause_after(25)
+            builder.retry(retry).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(25))
         })
         .await;
         for id in &ids {
@@ -498,7 +498,7 @@ mod on_postgres {
             stage.script.runs("m-1") > 3
         })
         .await;
-        assert_eq!(stage.acks("m-1"), 0);
+        assert_eq!(sandbox.ledger_rows("m-1").await, 0);
         assert_eq!(sandbox.attempts("m-1").await, 0);
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -506,7 +506,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_connection_that_the_message_itself_loses_is_counted() {
+    async fn a_connection_that_the_message_itself_loses_parks_it_with_an_alert() {
         let idle = [
             run("SET LOCAL idle_in_transaction_session_timeout = '100ms'"),
             Step::Sleep(Duration::from_millis(500)),
@@ -515,12 +515,17 @@ mod on_postgres {
         let (sandbox, stage) = stage(Script::default().always("m-1", idle)).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;
-        assert_runs(
-            stage.script.runs("m-1"),
-            6,
-            "three losses for each of two attempts",
+        assert_eq!(stage.monitor.total().parked, 1);
+        assert!(
+            stage
+                .monitor
+                .health()
+                .fault
+                .unwrap()
+                .contains("keeps losing its connection")
         );
-        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+        assert_eq!(sandbox.attempts("m-1").await, 0);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
         assert_eq!(
             sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
             0
@@ -625,17 +630,22 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_connection_that_is_killed_under_a_handler_is_counted() {
+    async fn a_connection_that_is_killed_under_a_handler_parks_it_with_an_alert() {
         let kill = [swallow("KILL CONNECTION CONNECTION_ID()"), run("SELECT 1")];
         let (sandbox, stage) = stage(Script::default().always("m-1", kill)).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;
-        assert_runs(
-            stage.script.runs("m-1"),
-            6,
-            "three losses for each of two attempts",
+        assert_eq!(stage.monitor.total().parked, 1);
+        assert!(
+            stage
+                .monitor
+                .health()
+                .fault
+                .unwrap()
+                .contains("keeps losing its connection")
         );
-        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+        assert_eq!(sandbox.attempts("m-1").await, 0);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
         assert_eq!(
             sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
             0

@@ -298,7 +298,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let downstream = Arc::new(AtomicBool::new(false));
         let running = start(&sandbox, &broker, &Script::default(), relies::handler(), |builder| {
-            builder.state(Arc::clone(&downstream)).pause_after(2)
+            builder.state(Arc::clone(&downstream)).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
         }).await;
         for number in 0..ALL {
             broker.publish("orders", order(&format!("m-{number}")));
@@ -609,7 +609,7 @@ on_each_database! {
                     .claim_timeout(Duration::from_millis(300))
                     .lease(Duration::from_secs(1))
                     .poll_interval(Duration::from_millis(20))
-                    .pause_after(1_000_000)
+                    .circuit_breaker(None)
                     .retry(parks_at_once().first_delay(Duration::from_millis(30)).max_delay(Duration::from_millis(120)))
                     .build().await.unwrap();
                 inboxes.push(Running::start(inbox));

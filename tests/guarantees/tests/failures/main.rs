@@ -5,6 +5,7 @@
 
 #[cfg(feature = "servers")]
 mod blame;
+mod circuit_breaker;
 mod dead_letters;
 #[cfg(feature = "servers")]
 mod errors;
@@ -14,8 +15,3 @@ mod failure_policy;
 mod parking;
 #[cfg(feature = "servers")]
 mod partners;
-
-#[cfg(feature = "servers")]
-mod slow {
-    mod deploys;
-}

@@ -218,7 +218,7 @@ on_each_database! {
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
-            .pause_after(0)
+            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(0))
             .messages_per_transaction(0)
             .build()
             .await
@@ -239,7 +239,7 @@ on_each_database! {
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
         assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's maximum of 1s"]);
         assert_reported(&refused, &["transient_runs(0)"]);
-        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "pause_after(", "messages_per_transaction("] {
+        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "failure_threshold(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);

@@ -70,30 +70,30 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_refuses_everything_pauses_and_the_database_keeps_the_rest() {
+    async fn a_handler_that_fails_on_everything_opens_the_breaker_and_the_database_keeps_the_rest() {
         let scene = Scene::<Db>::new().await;
-        scene.clerk.fail(|_| Some(HandlerError::reject("a mistake in the deploy")));
-        let (running, monitor) = watch(scene.inbox(STORED).concurrency(1).pause_after(3)).await;
+        scene.clerk.fail(|_| Some("a mistake in the deploy".into()));
+        let (running, monitor) = watch(scene.inbox(STORED.max_attempts(1)).concurrency(1).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3))).await;
         scene.deliver(&ids(20, 1)).await;
-        eventually("it pauses", || async { monitor.health().paused_consumers == ["billing"] }).await;
+        eventually("the breaker opens", || async { monitor.health().consumers_with_open_breaker == ["billing"] }).await;
         // A receipt is no success of the handler.
         scene.deliver(&["a-1"]).await;
         several_polls().await;
         scene.clerk.repair();
         scene.until_rows(0, "status NOT IN ('done', 'dead')").await;
-        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"; 3]);
+        assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"; 3]);
         assert_eq!(scene.sandbox.ledger_total().await, 18);
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_key_that_no_message_has_pauses_and_the_broker_keeps_the_rest() {
+    async fn a_key_that_no_message_has_opens_the_breaker_and_the_broker_keeps_the_rest() {
         let scene = Scene::<Db>::new().await;
         for id in ids(20, 1) {
             scene.broker.publish("orders", Envelope::new(r#"{"renamed":"a"}"#).id(id));
         }
-        let (running, monitor) = watch(scene.inbox(ORDERED).concurrency(1).pause_after(3)).await;
-        eventually("it pauses", || async { monitor.health().paused_consumers == ["billing"] }).await;
+        let (running, monitor) = watch(scene.inbox(ORDERED).concurrency(1).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3).probe_interval(3600 * SECOND))).await;
+        eventually("the breaker opens", || async { monitor.health().consumers_with_open_breaker == ["billing"] }).await;
         several_polls().await;
         running.stop().await;
         assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 3]);

@@ -102,10 +102,15 @@ async fn an_ack_that_needs_a_flush_does_not_wait_for_a_stored_handler() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_without_a_key_among_good_ones_neither_pause_nor_stop_anything() {
+async fn messages_without_a_key_among_good_ones_neither_open_the_breaker_nor_stop_anything() {
     let scene = Scene::<Postgres>::new().await;
     let slow = scene.clerk.hold(|_| true);
-    let running = start(scene.inbox(ORDERED).pause_after(2)).await;
+    let running = start(
+        scene
+            .inbox(ORDERED)
+            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2)),
+    )
+    .await;
     for id in ids(1, 3) {
         scene
             .deliver_one(Envelope::new("{}").id(format!("{id}-bad")))

@@ -117,15 +117,20 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
 
     /// m-1 left nothing behind but its counted failures, and then its dead letter.
     async fn refused(self, words: &[&str]) {
-        self.refused_after(2, words).await;
-    }
-
-    /// What may be the connection's fault takes three runs for an attempt.
-    async fn refused_after(self, runs: usize, words: &[&str]) {
         self.only_dead_letter("attempts_exhausted", words).await;
         assert_eq!(self.sandbox.ledger_rows("m-1").await, 0);
         assert_eq!(self.sandbox.claims("m-1").await, 0);
-        assert_runs(self.runs(), runs, "max_attempts is 2");
+        assert_runs(self.runs(), 2, "max_attempts is 2");
+        self.common().await;
+    }
+
+    /// m-1 left nothing behind. Its failure looks like a lost connection, so it is parked with an alert.
+    async fn parked(self, words: &[&str]) {
+        let alert = self.stage.monitor.health().fault.unwrap();
+        assert!(words.iter().all(|word| alert.contains(word)), "{alert}");
+        assert_eq!(self.stage.monitor.total().parked, 1);
+        assert_eq!(self.sandbox.ledger_rows("m-1").await, 0);
+        assert_eq!(self.sandbox.claims("m-1").await, 0);
         self.common().await;
     }
 
@@ -469,14 +474,14 @@ mod on_postgres {
         let inside = of([swallow("DISCARD ALL")]).await;
         inside.refused(&["DISCARD ALL"]).await;
         let after = of([run("ROLLBACK"), run("DISCARD ALL")]).await;
-        after.refused_after(6, &["does not exist"]).await;
+        after.parked(&["does not exist"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn prepared_statements_that_a_handler_drops_cost_it_its_session_alone() {
         of([run("DEALLOCATE ALL")])
             .await
-            .refused_after(6, &["does not exist"])
+            .parked(&["does not exist"])
             .await;
     }
 

@@ -251,7 +251,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     let broker = MemoryBroker::new();
     let start = async |is_repaired: bool| {
         let builder = builder(pool.clone())
-            .pause_after(u32::MAX)
+            .circuit_breaker(None)
             .concurrency(2)
             .source("orders", broker.queue("orders"))
             .poll_interval(Duration::from_millis(20))

@@ -1,0 +1,80 @@
+//! What this process knows to be due in the database. Whoever learns of work notes it here, and the leaser acts.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use inbox_core::ConsumerName;
+use tokio::sync::Notify;
+
+pub(crate) struct Backlog {
+    /// One for each lane of the queue.
+    pub(crate) lanes: Vec<LaneBacklog>,
+    /// There is work for the reaper.
+    pub(crate) has_stale: Flag,
+    /// Wakes the leaser.
+    pub(crate) news: Notify,
+    /// Wakes the poller: this process has written a message that is due later.
+    pub(crate) scheduled: Notify,
+}
+
+pub(crate) struct LaneBacklog {
+    /// `None` for messages that go to whoever takes their type.
+    pub(crate) consumer: Option<ConsumerName>,
+    /// Whether the consumer has a stored handler.
+    pub(crate) is_stored: bool,
+    /// How many messages its workers take at once.
+    pub(crate) appetite: usize,
+    pub(crate) is_due: Flag,
+}
+
+impl LaneBacklog {
+    /// The consumer as its rows name it.
+    pub(crate) fn name(&self) -> &str {
+        self.consumer.as_ref().map_or("", ConsumerName::as_str)
+    }
+}
+
+impl Backlog {
+    pub(crate) fn new(lanes: Vec<LaneBacklog>) -> Self {
+        Self {
+            lanes,
+            has_stale: Flag::default(),
+            news: Notify::new(),
+            scheduled: Notify::new(),
+        }
+    }
+
+    pub(crate) fn has_stored(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.is_stored)
+    }
+
+    /// Does nothing for a consumer of another process.
+    pub(crate) fn note_due(&self, consumer: &str) {
+        if let Some(lane) = self.lanes.iter().find(|lane| lane.name() == consumer) {
+            lane.is_due.raise();
+            self.news.notify_one();
+        }
+    }
+
+    pub(crate) fn note_stale(&self) {
+        self.has_stale.raise();
+        self.news.notify_one();
+    }
+}
+
+/// Says that there may be work. It is taken before the work begins, so that what comes meanwhile raises it again.
+#[derive(Default)]
+pub(crate) struct Flag(AtomicBool);
+
+impl Flag {
+    pub(crate) fn raise(&self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_raised(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn take(&self) -> bool {
+        self.0.swap(false, Ordering::SeqCst)
+    }
+}

@@ -1,0 +1,424 @@
+//! Processes a message for a caller that does its own receiving and acknowledging.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::fmt;
+use std::iter::once;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use inbox_core::{Envelope, IdFrom, MessageId};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
+use tracing::instrument::WithSubscriber as _;
+
+use super::dispatcher::Identity;
+use super::job::Unrouted;
+use super::route::Route;
+use super::routing::without_handler;
+use crate::backoff;
+use crate::db::InboxDatabase;
+use crate::process::{
+    self, Connection, Context, Finished, Group, History, Invalid, Message, NoLookahead, Registered,
+    Retry, Revocable, dead_letter_invalid,
+};
+use crate::wording::list;
+
+/// The source of a message whose caller names none.
+pub(crate) const DIRECT: &str = "direct";
+
+/// The maximum number of passes that ask for an immediate repeat, within one call.
+const MAX_REPEATS: u32 = 3;
+
+/// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, also while the inbox runs.
+///
+/// It is cheap to clone. Get one from [`Inbox::processor`](crate::Inbox::processor).
+pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
+
+struct Shared<Db: InboxDatabase> {
+    cx: Arc<Context<Db>>,
+    /// The route for messages without a source.
+    direct: Route<Db>,
+    sources: Vec<Route<Db>>,
+    calls: TaskTracker,
+    in_flight: InFlight,
+}
+
+/// A message for [`Inbox::process`](crate::Inbox::process), with details about its delivery.
+///
+/// An [`Envelope`] converts into a first delivery without a source.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::{Envelope, ProcessRequest};
+///
+/// let envelope = Envelope::new(r#"{"amount_cents":250}"#).id("order-1001");
+/// let request = ProcessRequest::new(envelope).redelivered(true);
+/// ```
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct ProcessRequest {
+    envelope: Envelope,
+    source: Option<String>,
+    is_redelivered: bool,
+}
+
+impl ProcessRequest {
+    /// Creates a first delivery without a source.
+    pub const fn new(envelope: Envelope) -> Self {
+        Self {
+            envelope,
+            source: None,
+            is_redelivered: false,
+        }
+    }
+
+    /// States that the message may have been delivered before. Defaults to `false`.
+    ///
+    /// Deduplication does not depend on this. It makes the inbox record the start of the attempt, which costs one more
+    /// commit, so that a message that keeps crashing the process is eventually dead-lettered.
+    pub const fn redelivered(mut self, is_redelivered: bool) -> Self {
+        self.is_redelivered = is_redelivered;
+        self
+    }
+
+    /// Treats the message as coming from one of the inbox's [sources](crate::InboxBuilder::source).
+    ///
+    /// It then reaches the handlers whose `from` names that source, and its id gets that source's
+    /// [scope](crate::InboxBuilder::id_scope). By default it reaches only handlers without `from`.
+    pub fn source(mut self, name: impl Into<String>) -> Self {
+        self.source = Some(name.into());
+        self
+    }
+}
+
+impl From<Envelope> for ProcessRequest {
+    fn from(envelope: Envelope) -> Self {
+        Self::new(envelope)
+    }
+}
+
+/// The result of [`Inbox::process`](crate::Inbox::process). Acknowledge the message unless it is [`Retry`](Self::Retry).
+///
+/// If several consumers take the message, the result is the last variant in this list that applies to any of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[must_use = "a message whose outcome is `Retry` must be delivered again"]
+pub enum Outcome {
+    /// No handler takes the message, and its type is [ignored](crate::InboxBuilder::ignore). Nothing was written.
+    Ignored,
+    /// The message was processed before. Its handler did not run.
+    Duplicate,
+    /// The handler's transaction committed.
+    Processed,
+    /// The message is stored as a dead letter, which an operator can replay.
+    DeadLettered,
+    /// The message is not finished. Deliver it again after this delay.
+    Retry(Duration),
+}
+
+/// A mistake in a call of [`Inbox::process`](crate::Inbox::process). No handler has run, and nothing was written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProcessError {
+    /// A handler with `mode = "stored"` takes the message.
+    #[error(
+        "the handler `{handler}` has `mode = \"stored\"`, so `process` cannot run it; deliver its messages through a \
+         source, or remove that option"
+    )]
+    StoredHandler {
+        /// The name of the handler.
+        handler: &'static str,
+    },
+    /// The request names a source that does not exist, or that is an idempotent HTTP endpoint.
+    #[error("`process` cannot use the source `{name}`; the sources that it can use are {known}")]
+    UnknownSource {
+        /// The name in the request.
+        name: String,
+        /// The names that a request can use.
+        known: String,
+    },
+    /// The request names no source, but its handler also listens to a source that scopes its ids.
+    ///
+    /// A copy from that source would have another id, and would be processed a second time.
+    #[error(
+        "the handler `{handler}` listens to the source `{name}`, which scopes its ids; say where the message comes \
+         from with `ProcessRequest::new(envelope).source(..)`"
+    )]
+    SourceRequired {
+        /// The name of the handler.
+        handler: &'static str,
+        /// The name of the source.
+        name: String,
+    },
+}
+
+impl<Db: InboxDatabase> Processor<Db> {
+    pub(crate) fn new(cx: Arc<Context<Db>>, direct: Route<Db>, sources: Vec<Route<Db>>) -> Self {
+        Self(Arc::new(Shared {
+            cx,
+            direct,
+            sources,
+            calls: TaskTracker::new(),
+            in_flight: InFlight::default(),
+        }))
+    }
+
+    /// Processes one message. See [`Inbox::process`](crate::Inbox::process).
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ProcessError`] if the request does not fit the inbox's configuration.
+    pub async fn process(
+        &self,
+        request: impl Into<ProcessRequest>,
+    ) -> Result<Outcome, ProcessError> {
+        self.process_boxed(request.into()).await
+    }
+
+    #[inline(never)] // See `precompiled`.
+    pub(crate) fn process_boxed(
+        &self,
+        request: ProcessRequest,
+    ) -> BoxFuture<'static, Result<Outcome, ProcessError>> {
+        let shared = Arc::clone(&self.0);
+        let call = async move { shared.process(&request).await };
+        // A task of its own, so that dropping the caller's future cannot interrupt BEGIN or COMMIT.
+        let task = self
+            .0
+            .calls
+            .spawn(call.in_current_span().with_current_subscriber());
+        Box::pin(async {
+            let unfinished = Ok(Outcome::Retry(backoff::temporary(1)));
+            task.await.unwrap_or(unfinished)
+        })
+    }
+
+    /// Returns the route for messages without a source.
+    pub(crate) fn direct_route(&self) -> &Route<Db> {
+        &self.0.direct
+    }
+
+    /// Waits until no call is running.
+    pub(crate) async fn calls_ended(&self) {
+        self.0.calls.close();
+        self.0.calls.wait().await;
+    }
+}
+
+impl<Db: InboxDatabase> Shared<Db> {
+    async fn process(&self, request: &ProcessRequest) -> Result<Outcome, ProcessError> {
+        let (route, handlers) = self.route(request)?;
+        let mut call = Call {
+            conn: Connection::new(&self.cx).without_waiting(),
+            route,
+            request,
+        };
+        let mut outcome = Outcome::Ignored;
+        if handlers.is_empty()
+            && let Unrouted::NoHandler(why) = without_handler(route, &request.envelope, None)
+        {
+            outcome = call.run(Err((None, Invalid::NoHandler(why)))).await;
+        }
+        for handler in handlers {
+            outcome = outcome.max(match route.id_of(&request.envelope, handler.spec.id) {
+                Ok(id) => {
+                    let identity = (handler.consumer.clone(), id.clone());
+                    let _in_flight = self.in_flight.enter(identity, &mut call.conn).await;
+                    call.run(Ok((handler, id))).await
+                }
+                Err(problem) => call.run(Err((Some(handler), Invalid::NoId(problem)))).await,
+            });
+        }
+        call.conn.release().await;
+        if call.conn.take_lost_commits() {
+            outcome = outcome.max(Outcome::Retry(backoff::temporary(1)));
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the route of a request, and the handlers that take its message.
+    fn route(
+        &self,
+        request: &ProcessRequest,
+    ) -> Result<(&Route<Db>, Vec<&Registered<Db>>), ProcessError> {
+        let route = match &request.source {
+            None => &self.direct,
+            Some(name) => {
+                let found = self.sources.iter().find(|route| route.source == *name);
+                found.ok_or_else(|| ProcessError::UnknownSource {
+                    name: name.clone(),
+                    known: list(self.sources.iter().map(|route| route.source.as_str())),
+                })?
+            }
+        };
+        let type_name = request.envelope.type_name();
+        let mut handlers = Vec::new();
+        for subscriber in route.subscribers_of(type_name.as_deref()) {
+            let (handler, spec) = (&*subscriber.handler, &subscriber.handler.spec);
+            if spec.is_stored() {
+                return Err(ProcessError::StoredHandler { handler: spec.name });
+            }
+            if request.source.is_none()
+                && let Some(scoped) = self.sources.iter().find(|it| it.id_scope.is_some())
+            {
+                return Err(ProcessError::SourceRequired {
+                    handler: spec.name,
+                    name: scoped.source.clone(),
+                });
+            }
+            handlers.push(handler);
+        }
+        for handler in &handlers {
+            handler.count_delivery(&route.source, type_name.as_deref());
+        }
+        Ok((route, handlers))
+    }
+}
+
+/// Lets one call at a time work on a message. Concurrent redeliveries would mistake each other's starts for crashes.
+#[derive(Default)]
+struct InFlight(Mutex<HashMap<Identity, CancellationToken>>);
+
+struct InFlightGuard<'a>(&'a InFlight, Identity);
+
+impl InFlight {
+    /// Waits until no other call has this message. The connection is released meanwhile, since that call may need it.
+    async fn enter<Db: InboxDatabase>(
+        &self,
+        identity: Identity,
+        conn: &mut Connection<'_, Db>,
+    ) -> InFlightGuard<'_> {
+        loop {
+            let other_call = match self.lock().entry(identity.clone()) {
+                Entry::Occupied(other) => other.get().clone(),
+                Entry::Vacant(free) => {
+                    free.insert(CancellationToken::new());
+                    return InFlightGuard(self, identity);
+                }
+            };
+            conn.release().await;
+            other_call.cancelled().await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Identity, CancellationToken>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(ended) = self.0.lock().remove(&self.1) {
+            ended.cancel();
+        }
+    }
+}
+
+/// A handler and the message's id, or the reason why the message cannot be given to a handler.
+type Target<'h, Db> =
+    Result<(&'h Registered<Db>, MessageId), (Option<&'h Registered<Db>>, Invalid)>;
+
+struct Call<'a, Db: InboxDatabase> {
+    conn: Connection<'a, Db>,
+    route: &'a Route<Db>,
+    request: &'a ProcessRequest,
+}
+
+impl<Db: InboxDatabase> Call<'_, Db> {
+    /// Makes passes for one consumer until the message is finished or has to wait.
+    async fn run(&mut self, target: Target<'_, Db>) -> Outcome {
+        let (mut history, mut repeats) = (History::default(), 0);
+        loop {
+            let why = match self.pass(&target, &mut history).await {
+                Ok(Finished::Processed) => return Outcome::Processed,
+                Ok(Finished::Duplicate) => return Outcome::Duplicate,
+                Ok(Finished::DeadLetter(_)) => return Outcome::DeadLettered,
+                // A copy is waiting in the database. It has not finished, so the caller cannot rely on it.
+                Ok(Finished::Parked | Finished::Stored) => Retry::InProgressElsewhere,
+                Err(why) => why,
+            };
+            let delay = history.next_delay(why);
+            match why {
+                // The retry policy limits these.
+                Retry::Conflict => {
+                    self.conn.release().await;
+                    self.conn.cx.pause(delay).await;
+                }
+                Retry::Regroup(_) if repeats < MAX_REPEATS => repeats += 1,
+                _ => return Outcome::Retry(delay),
+            }
+        }
+    }
+
+    async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
+        let (route, request, conn) = (self.route, self.request, &mut self.conn);
+        // Concurrent calls on a database with one writer queue here, without a connection, because its lock is not fair.
+        if Db::MAX_CONCURRENCY == Some(1) {
+            conn.release().await;
+        }
+        let permit = conn.cx.turn_to_write().await;
+        let (handler, id, outcome) = match target {
+            Ok((handler, id)) => {
+                let message = message(route, request, Some(handler), history);
+                let group = Group::new(handler, once((message, id)), false, permit);
+                let outcomes = process::process(conn, group, &mut NoLookahead).await;
+                (Some(*handler), Some(id), outcomes[0])
+            }
+            Err((handler, invalid)) => {
+                let id = route.id_of(&request.envelope, IdFrom::MessageId).ok();
+                let id = id.as_ref().map(MessageId::as_str);
+                let message = message(route, request, *handler, history);
+                let outcome = dead_letter_invalid(conn, &message, id, invalid).await;
+                (*handler, None, outcome)
+            }
+        };
+        message(route, request, handler, history).report(id, outcome);
+        outcome
+    }
+}
+
+fn message<'a, Db: InboxDatabase>(
+    route: &'a Route<Db>,
+    request: &'a ProcessRequest,
+    handler: Option<&'a Registered<Db>>,
+    history: &'a mut History,
+) -> Message<'a> {
+    Message {
+        envelope: &request.envelope,
+        source: &route.source,
+        system: route.system,
+        spec: handler.map(|handler| &handler.spec),
+        counters: handler.map_or(&route.unrouted, |handler| &handler.counters),
+        row: None,
+        blocks_ordering_key: false,
+        is_redelivered: request.is_redelivered,
+        earlier_deliveries: 0,
+        is_request: false,
+        is_probe: false,
+        revocation: request,
+        history,
+    }
+}
+
+impl Revocable for ProcessRequest {
+    fn is_revoked(&self) -> bool {
+        false
+    }
+}
+
+impl<Db: InboxDatabase> Clone for Processor<Db> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Processor<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Processor")
+            .field("calls", &self.0.calls.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,176 @@
+//! Takes jobs from the queue, finds their ids, and forms a group. Nothing is written here.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::MessageId;
+use smallvec::SmallVec;
+
+use super::dispatcher::{Dispatcher, Identity};
+use super::job::{Job, Status, Unrouted};
+use super::queue::{InFlightGuard, Taken};
+use super::route::Subscriber;
+use crate::db::InboxDatabase;
+use crate::process::{Invalid, Permit};
+
+/// What a worker does next.
+pub(super) enum Work<Db: InboxDatabase> {
+    Group(JobGroup<Db>),
+    Invalid(Taken<Job<Db>>, Invalid),
+    /// The job is ignored, is not due, or is held by the breaker.
+    Settle(Taken<Job<Db>>),
+}
+
+/// The jobs of one handler that will share a transaction.
+pub(super) struct JobGroup<Db: InboxDatabase> {
+    pub(super) subscriber: Arc<Subscriber<Db>>,
+    /// At least one, in order of arrival.
+    pub(super) entries: SmallVec<[Entry<Db>; 1]>,
+    limit: usize,
+    /// Whether all the jobs are fresh.
+    pub(super) is_fresh: bool,
+    pub(super) permit: Option<Permit>,
+}
+
+pub(super) struct Entry<Db: InboxDatabase> {
+    pub(super) job: Taken<Job<Db>>,
+    pub(super) id: MessageId,
+    _in_flight: InFlightGuard<Identity, Job<Db>>,
+}
+
+/// Groups a job with those behind it that fit. Returns `None` if the job is revoked, or now waits elsewhere.
+pub(super) fn gather<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    worker: usize,
+    mut job: Taken<Job<Db>>,
+) -> Option<Work<Db>> {
+    if job.is_revoked() {
+        return None;
+    }
+    if !job.check_due() {
+        return Some(Work::Settle(job));
+    }
+    if job.is_to_be_stored() {
+        dispatcher.submit(job.release());
+        return None;
+    }
+    // Writes that are left from an earlier pass do not wait for the breaker.
+    let has_writes = job.park_until.is_some() || job.history.has_unwritten_state();
+    if !has_writes && !job.admit() {
+        return Some(Work::Settle(job));
+    }
+    let subscriber = match job.subscriber.clone() {
+        Ok(subscriber) => subscriber,
+        Err(Unrouted::NoHandler(why)) => return Some(Work::Invalid(job, Invalid::NoHandler(why))),
+        Err(Unrouted::Ignored) => return Some(Work::Settle(job)),
+    };
+    let id = match job.id(subscriber.handler.spec.id) {
+        Ok(id) => id,
+        Err(problem) => return Some(Work::Invalid(job, Invalid::NoId(problem))),
+    };
+    let mut group = JobGroup {
+        is_fresh: job.is_fresh(),
+        limit: limit(dispatcher, &subscriber, &job),
+        entries: SmallVec::from_buf([enter(dispatcher, &subscriber, id, job)?]),
+        subscriber,
+        permit: None,
+    };
+    group.fill(dispatcher, worker);
+    Some(Work::Group(group))
+}
+
+/// Returns the maximum size of this job's group.
+fn limit<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    subscriber: &Subscriber<Db>,
+    job: &Job<Db>,
+) -> usize {
+    // Only the first job of a group asks the breaker.
+    if !subscriber.breaker.is_closed() {
+        return 1;
+    }
+    let batch = subscriber.handler.spec.batch.map(|batch| batch.max);
+    job.group_limit.or(batch).unwrap_or_else(|| {
+        let fair_share = dispatcher.queue.fair_share(subscriber.lane);
+        let is_ordered = job.ordering_key.is_some();
+        subscriber.handler.sharing.limit(is_ordered).min(fair_share)
+    })
+}
+
+/// Marks a message as in flight. Returns `None` if a copy is in flight; the job then returns to the queue after it.
+fn enter<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    subscriber: &Subscriber<Db>,
+    id: MessageId,
+    job: Taken<Job<Db>>,
+) -> Option<Entry<Db>> {
+    let identity = (subscriber.handler.consumer.clone(), id.clone());
+    let (job, guard) = dispatcher.in_flight.enter(identity, job)?;
+    Some(Entry {
+        job,
+        id,
+        _in_flight: guard,
+    })
+}
+
+impl<Db: InboxDatabase> JobGroup<Db> {
+    fn fill(&mut self, dispatcher: &Dispatcher<Db>, worker: usize) {
+        while self.entries.len() < self.limit
+            && let Some(job) = dispatcher.queue.try_take_more(worker)
+        {
+            self.offer(dispatcher, job);
+        }
+    }
+
+    /// Adds a job. A job that does not fit closes the group, and stays in the queue for an idle worker.
+    fn offer(&mut self, dispatcher: &Dispatcher<Db>, job: Taken<Job<Db>>) {
+        let (spec, first) = (&self.subscriber.handler.spec, &self.entries[0].job);
+        let limit = job.group_limit.unwrap_or(usize::MAX).min(self.limit);
+        let fits = self.entries.len() < limit
+            && job.status == Status::Ready
+            && matches!(&job.subscriber, Ok(own) if Arc::ptr_eq(own, &self.subscriber))
+            && (job.ordering_key.is_some() == first.ordering_key.is_some() || spec.batch.is_some())
+            && !job.is_to_be_stored()
+            && !job.is_revoked();
+        if fits && let Ok(id) = job.id(spec.id) {
+            self.limit = limit;
+            self.is_fresh &= job.is_fresh();
+            let entry = enter(dispatcher, &self.subscriber, id, job);
+            self.entries.extend(entry);
+        } else {
+            self.limit = self.entries.len();
+            dispatcher.queue.put_back(job);
+        }
+    }
+
+    /// Waits for a batch to fill up, for as long as its handler allows. Nothing is claimed meanwhile.
+    pub(super) async fn linger(&mut self, dispatcher: &Dispatcher<Db>, worker: usize) {
+        while let Some(until) = self.lingers_until() {
+            let taking = tokio::time::timeout_at(until.into(), dispatcher.queue.take_more(worker));
+            match dispatcher.cx.unless_stopped(taking).await {
+                Some(Ok(Some(job))) => self.offer(dispatcher, job),
+                // A job under one of this worker's ordering keys may have woken another worker instead.
+                _ => return self.fill(dispatcher, worker),
+            }
+        }
+    }
+
+    /// Returns the time until which an incomplete batch waits for more jobs.
+    pub(super) fn lingers_until(&self) -> Option<Instant> {
+        let linger = self.subscriber.handler.spec.batch?.linger;
+        let waits = !linger.is_zero() && self.is_fresh && self.entries.len() < self.limit;
+        waits.then(|| self.entries[0].job.receipt.at + linger)
+    }
+
+    /// Returns the jobs, which are then no longer in flight.
+    pub(super) fn into_jobs(self) -> SmallVec<[Taken<Job<Db>>; 1]> {
+        self.entries.into_iter().map(|entry| entry.job).collect()
+    }
+
+    /// Returns the jobs to the front of the queue, in their order.
+    pub(super) fn put_back(self, dispatcher: &Dispatcher<Db>) {
+        for job in self.into_jobs().into_iter().rev() {
+            dispatcher.queue.put_back(job);
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! A job is one consumer's part of a delivery.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{Envelope, IdFrom, IdProblem, MessageId, OnDeadLetter, Peer, Reply};
+
+use super::breaker::{Admission, Breaker, Probe};
+use super::queue::{Ordered, OrderingKey};
+use super::receipt::Receipt;
+use super::route::{Route, Subscriber};
+use crate::db::{DeadLetterReason, InboxDatabase};
+use crate::process::{
+    FEW_ATTEMPTS, Finished, History, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
+};
+
+/// The lane of the jobs that have no handler. The lanes of the consumers follow it.
+pub(crate) const UNROUTED_LANE: usize = 0;
+
+pub(crate) struct Job<Db: InboxDatabase> {
+    pub(crate) envelope: Envelope,
+    pub(crate) route: Arc<Route<Db>>,
+    pub(super) receipt: Arc<Receipt>,
+    pub(crate) subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
+    pub(crate) ordering_key: Option<OrderingKey>,
+    /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
+    pub(crate) group_limit: Option<usize>,
+    pub(crate) status: Status,
+    pub(crate) history: History,
+    /// Whether the open breaker has admitted the job.
+    pub(super) is_probe: bool,
+    /// Set if parking failed. The next pass parks the message instead of running its handler too early.
+    pub(super) park_until: Option<Instant>,
+}
+
+/// What to do with a message that no handler takes.
+#[derive(Clone)]
+pub(crate) enum Unrouted {
+    /// Acknowledge it without writing anything.
+    Ignored,
+    /// Dead-letter it with this explanation.
+    NoHandler(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    Ready,
+    Waiting {
+        until: Instant,
+        why: Retry,
+    },
+    /// The breaker is open, and admits its next probe after this time.
+    Held(Duration),
+    Finished,
+}
+
+impl<Db: InboxDatabase> Job<Db> {
+    pub(super) fn new(
+        envelope: Envelope,
+        route: Arc<Route<Db>>,
+        receipt: Arc<Receipt>,
+        subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
+    ) -> Self {
+        let runs_alone = receipt.is_redelivered || receipt.peer == Peer::Client;
+        let mut history = History::default();
+        history.failing_since = receipt
+            .waited()
+            .and_then(|waited| receipt.at.checked_sub(waited));
+        Self {
+            status: match subscriber {
+                Err(Unrouted::Ignored) => Status::Finished,
+                _ => Status::Ready,
+            },
+            ordering_key: subscriber.as_ref().ok().and_then(|subscriber| {
+                let key = route.ordering_key(&envelope, subscriber)?;
+                Some(OrderingKey::of(&key))
+            }),
+            group_limit: runs_alone.then_some(1),
+            envelope,
+            route,
+            receipt,
+            subscriber,
+            history,
+            is_probe: false,
+            park_until: None,
+        }
+    }
+
+    /// Lends the job to [`process`](crate::process).
+    pub(crate) fn message(&mut self) -> Message<'_> {
+        let blocks_ordering_key = self.blocks_ordering_key();
+        let handler = self.subscriber.as_ref().ok().map(|it| &it.handler);
+        Message {
+            envelope: &self.envelope,
+            source: &self.route.source,
+            system: self.route.system,
+            spec: handler.map(|handler| &handler.spec),
+            counters: handler.map_or(&self.route.unrouted, |handler| &handler.counters),
+            row: self.receipt.row.as_deref(),
+            blocks_ordering_key,
+            is_redelivered: self.receipt.is_redelivered,
+            earlier_deliveries: self.receipt.earlier_deliveries,
+            is_request: self.receipt.peer == Peer::Client,
+            is_probe: self.is_probe,
+            revocation: &*self.receipt,
+            history: &mut self.history,
+        }
+    }
+
+    fn blocks_ordering_key(&self) -> bool {
+        let Some(row) = self.row().filter(|row| row.aggregate.is_some()) else {
+            return false;
+        };
+        let asks_to = |handler: &Arc<Registered<Db>>| {
+            let spec = &handler.spec;
+            Some(spec.consumer) == row.consumer.as_deref()
+                && spec.order_by.is_some()
+                && spec.on_dead_letter == OnDeadLetter::Stop
+        };
+        match &self.subscriber {
+            Ok(subscriber) => asks_to(&subscriber.handler),
+            Err(_) => row.unreadable.is_none() && self.route.handlers().any(asks_to),
+        }
+    }
+
+    pub(super) fn row(&self) -> Option<&LeasedRow> {
+        self.receipt.row.as_deref()
+    }
+
+    pub(crate) fn id(&self, from: IdFrom) -> Result<MessageId, IdProblem> {
+        match self.row() {
+            Some(LeasedRow { id: Some(id), .. }) => Ok(id.clone()),
+            _ => self.route.id_of(&self.envelope, from),
+        }
+    }
+
+    /// Returns `true` if the job is for a stored handler, and is not in the database yet.
+    pub(super) fn is_to_be_stored(&self) -> bool {
+        matches!(&self.subscriber, Ok(it) if it.handler.spec.is_stored())
+            && self.row().is_none_or(|row| row.consumer.is_none())
+    }
+
+    /// Returns `true` if the job has not been tried before.
+    pub(super) const fn is_fresh(&self) -> bool {
+        self.group_limit.is_none()
+    }
+
+    /// Returns `true` if the delivery can no longer be settled, so that its source sends another.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.receipt.is_revoked()
+    }
+
+    /// Ends the job's wait if it is over. Returns `true` if the job is ready.
+    pub(crate) fn check_due(&mut self) -> bool {
+        match self.status {
+            Status::Waiting { until, .. } if until > Instant::now() => {}
+            Status::Waiting { .. } | Status::Held(_) => self.status = Status::Ready,
+            Status::Ready | Status::Finished => {}
+        }
+        self.status == Status::Ready
+    }
+
+    /// Counts and logs an outcome, and sets the status accordingly.
+    pub(crate) fn record(&mut self, id: Option<&MessageId>, outcome: Outcome) {
+        self.message().report(id, outcome);
+        let why = match outcome {
+            Ok(_) => return self.status = Status::Finished,
+            Err(Retry::Requeue) => return,
+            Err(Retry::Regroup(limit)) => return self.group_limit = Some(limit),
+            Err(why) => why,
+        };
+        if why == Retry::InProgressElsewhere && self.receipt.peer != Peer::Broker {
+            self.history.reply = Some(Box::new(Reply::InProgress));
+        }
+        let delay = match why {
+            Retry::ProbeFailed { retry_after } => self.probe_delay(retry_after),
+            _ => self.history.next_delay(why),
+        };
+        let until = Instant::now() + delay;
+        self.status = Status::Waiting { until, why };
+        self.group_limit = Some(1);
+        self.is_probe = false;
+    }
+
+    /// Makes a finished job run again, because its outcome may not be durable.
+    pub(super) fn reopen(&mut self) {
+        if self.subscriber.is_ok() || self.row().is_some() {
+            self.status = Status::Ready;
+            self.group_limit = Some(1);
+            self.history.reply = None;
+        }
+    }
+
+    /// Returns `true` if the source can take the delivery back for this delay at no cost.
+    pub(super) fn source_can_delay(&self, delay: Duration, why: Retry) -> bool {
+        let capabilities = &self.route.capabilities;
+        let is_free = match why {
+            Retry::Failed { .. } => self.has_deliveries_left(),
+            Retry::Conflict | Retry::LostConnection => false,
+            // A broker would deliver it as a new message, and it would take the next probe's turn.
+            Retry::ProbeFailed { .. } => self.row().is_some(),
+            // A broker that counts nacks would eventually drop a message that is not at fault.
+            _ => !capabilities.counts_nacks,
+        };
+        // A nack also affects the other consumers, but a sender cannot be kept waiting for them.
+        let may_go = self.receipt.jobs == 1 || self.receipt.peer != Peer::Broker;
+        is_free && may_go && capabilities.max_delay >= Some(delay)
+    }
+
+    /// Returns `true` if the ack deadline is near and no redeliveries remain.
+    pub(super) fn must_be_acked(&self) -> bool {
+        self.time_left().is_zero() && !self.has_deliveries_left()
+    }
+
+    /// Returns `true` if the job may be nacked once more. A broker that counts nacks is assumed to allow a few.
+    fn has_deliveries_left(&self) -> bool {
+        !self.route.capabilities.counts_nacks || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
+    }
+
+    /// Returns how much longer the job may wait unsettled. Half of the broker's window is left for the next pass.
+    pub(super) fn time_left(&self) -> Duration {
+        let window = self.route.capabilities.settle_window;
+        window.map_or(Duration::MAX, |window| {
+            (window / 2).saturating_sub(self.receipt.at.elapsed())
+        })
+    }
+}
+
+/// How a job consults and informs its circuit breaker.
+impl<Db: InboxDatabase> Job<Db> {
+    pub(super) fn breaker(&self) -> &Breaker {
+        match &self.subscriber {
+            Ok(subscriber) if self.is_to_be_stored() => &subscriber.store_breaker,
+            Ok(subscriber) => &subscriber.breaker,
+            Err(_) => &self.route.breaker,
+        }
+    }
+
+    /// Returns `true` if the breaker counts this job's failure, and may hold the job.
+    ///
+    /// Only a broker or the database is sure to keep a message that is held. And if others have succeeded since this
+    /// message began to fail, the message is at fault and not the deploy.
+    fn is_guarded(&self) -> bool {
+        let is_among_good = |since| self.breaker().has_succeeded_since(since);
+        self.receipt.peer == Peer::Broker && !self.history.failing_since.is_some_and(is_among_good)
+    }
+
+    fn probe(&self) -> Probe {
+        self.receipt
+            .waited()
+            .map_or(Probe::New, |_| Probe::Returning)
+    }
+
+    pub(super) fn probe_delay(&self, retry_after: Option<Duration>) -> Duration {
+        let delay = self.breaker().probe_delay(Instant::now());
+        delay.max(retry_after.unwrap_or_default())
+    }
+
+    /// Asks the breaker whether the job may run. If not, the job is [held](Status::Held).
+    pub(crate) fn admit(&mut self) -> bool {
+        if self.breaker().is_closed() || !self.is_guarded() {
+            self.is_probe = false;
+            return true;
+        }
+        // A probe that was put back keeps its turn. A job that cannot wait gets an extra one, so that it is parked.
+        if !self.is_probe && !self.must_be_acked() {
+            let now = Instant::now();
+            match self.breaker().admit(self.probe(), now) {
+                Admission::Closed => return true,
+                Admission::HalfOpen => {}
+                Admission::Open(wait) => {
+                    self.history.failing_since.get_or_insert(now);
+                    self.status = Status::Held(wait);
+                    return false;
+                }
+            }
+        }
+        self.is_probe = true;
+        self.group_limit = Some(1);
+        true
+    }
+
+    /// Tells the breaker the outcome of a pass.
+    pub(crate) fn inform_breaker(&self, outcome: Outcome) {
+        use DeadLetterReason::{Blocked, Collision, Rejected};
+        let (breaker, source) = (self.breaker(), self.route.source.as_str());
+        let consumer = self.subscriber.as_ref().ok();
+        let consumer = consumer.map(|it| it.handler.spec.consumer);
+        let is_permanent_failure = match outcome {
+            Ok(Finished::Processed | Finished::Stored) => {
+                let now = Instant::now();
+                if breaker.on_success(now) | self.route.breaker.on_success(now) {
+                    tracing::info!(consumer, source, "the circuit breaker is closed again");
+                }
+                return;
+            }
+            Err(Retry::ProbeFailed { .. } | Retry::Requeue | Retry::Regroup(_)) => return,
+            Ok(Finished::DeadLetter(reason)) => !matches!(reason, Rejected | Collision | Blocked),
+            // A message counts once, however often it comes back.
+            Err(Retry::Postponed {
+                is_schema_fault, ..
+            }) => is_schema_fault && self.receipt.waited().is_none(),
+            _ => false,
+        };
+        if is_permanent_failure {
+            if self.is_guarded() && breaker.on_failure(Instant::now()) {
+                tracing::error!(
+                    consumer,
+                    source,
+                    "the circuit breaker is open, because every recent message failed permanently; the rest wait \
+                     until one succeeds. Fix or roll back the last deploy"
+                );
+            }
+        } else if self.is_probe {
+            breaker.on_inconclusive(self.probe(), Instant::now());
+        }
+    }
+}
+
+impl<Db: InboxDatabase> Ordered for Job<Db> {
+    fn lane(&self) -> usize {
+        self.subscriber.as_ref().map_or(UNROUTED_LANE, |it| it.lane)
+    }
+
+    fn ordering_key(&self) -> Option<OrderingKey> {
+        self.ordering_key
+    }
+}

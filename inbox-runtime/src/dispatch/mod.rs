@@ -1,0 +1,40 @@
+//! Moves deliveries from their sources to [`process`](crate::process), and settles them afterwards. Start with `worker.rs`.
+//!
+//! ```text
+//! receiver ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack
+//!                          ▲      (breaker)               │
+//!                          └──── immediately, or delayed ─┘
+//! ```
+//!
+//! `direct.rs` is the path without a source, a queue or an ack.
+
+mod backlog;
+mod breaker;
+mod direct;
+mod dispatcher;
+mod gather;
+mod job;
+mod prefetch;
+mod queue;
+mod receipt;
+mod receiver;
+mod route;
+mod routing;
+mod settle;
+mod source_checks;
+mod worker;
+
+pub(crate) use backlog::{Backlog, Flag, LaneBacklog};
+pub(crate) use breaker::Breaker;
+pub(crate) use direct::DIRECT;
+pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
+pub(crate) use dispatcher::Dispatcher;
+pub(crate) use job::{Job, Status, UNROUTED_LANE};
+pub(crate) use prefetch::Prefetch;
+pub(crate) use queue::{Queue, Taken};
+pub(crate) use receiver::BrokerReceiver;
+pub(crate) use route::{Route, Subscriber};
+pub(crate) use routing::enqueue;
+pub(crate) use settle::{Settler, nack};
+pub(crate) use source_checks::{SourceChecks, Storable};
+pub(crate) use worker::run_worker;

@@ -1,0 +1,28 @@
+//! Bounds the unsettled deliveries of one source. A delivery holds its slot until it is settled.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+pub(crate) struct Prefetch {
+    pub(crate) slots: Arc<Semaphore>,
+    size: u32,
+}
+
+impl Prefetch {
+    pub(crate) fn new(size: NonZeroUsize) -> Self {
+        let size = u32::try_from(size.get().min(Semaphore::MAX_PERMITS)).unwrap_or(u32::MAX);
+        let slots = Arc::new(Semaphore::new(size as usize));
+        Self { slots, size }
+    }
+
+    /// Waits for a free slot. Never `None`, as nobody closes the semaphore.
+    pub(crate) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).acquire_owned().await.ok()
+    }
+
+    pub(crate) async fn all_settled(&self) {
+        let _all = self.slots.acquire_many(self.size).await;
+    }
+}

@@ -1,0 +1,66 @@
+//! Lets one item with an identity be in flight at a time; its copies wait behind it.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::{Ordered, Queue, Taken};
+
+/// The identities in flight, each with the copies that wait for it. Items wait here and workers never do, so there
+/// is no deadlock.
+pub(crate) struct InFlight<Id, T> {
+    copies: Mutex<HashMap<Id, Vec<T>>>,
+    queue: Arc<Queue<T>>,
+}
+
+impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
+    pub(crate) fn new(queue: Arc<Queue<T>>) -> Arc<Self> {
+        Arc::new(Self {
+            copies: Mutex::default(),
+            queue,
+        })
+    }
+
+    /// Marks `id` as in flight. If it is already, the item stays here and returns to the queue when that ends.
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        id: Id,
+        item: Taken<T>,
+    ) -> Option<(Taken<T>, InFlightGuard<Id, T>)> {
+        match self.lock().entry(id.clone()) {
+            Entry::Occupied(mut copies) => {
+                copies.get_mut().push(item.release());
+                None
+            }
+            Entry::Vacant(free) => {
+                free.insert(Vec::new());
+                let in_flight = Arc::clone(self);
+                Some((item, InFlightGuard { in_flight, id }))
+            }
+        }
+    }
+
+    pub(crate) fn contains(&self, id: &Id) -> bool {
+        self.lock().contains_key(id)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Id, Vec<T>>> {
+        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// An identity is in flight for as long as this lives.
+pub(crate) struct InFlightGuard<Id: Clone + Eq + Hash, T: Ordered> {
+    in_flight: Arc<InFlight<Id, T>>,
+    id: Id,
+}
+
+impl<Id: Clone + Eq + Hash, T: Ordered> Drop for InFlightGuard<Id, T> {
+    fn drop(&mut self) {
+        let copies = self.in_flight.lock().remove(&self.id);
+        for copy in copies.unwrap_or_default() {
+            self.in_flight.queue.push(copy);
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! What waits for a worker, in lanes that share the workers fairly: a slow lane does not hold up the others.
+
+mod delayed;
+mod in_flight;
+mod lane;
+
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+pub(crate) use self::delayed::Delayed;
+pub(super) use self::in_flight::{InFlight, InFlightGuard};
+use self::lane::{End, Lane};
+pub(crate) use self::lane::{Ordered, OrderingKey};
+
+/// A queue without a bound of its own: whoever pushes limits it.
+pub(crate) struct Queue<T> {
+    state: Mutex<State<T>>,
+    /// Wakes the worker that began to wait last, so that the others stay idle and can release their connections.
+    news: Notify,
+    /// Wakes those that wait for more of their lane, when it has no room for the worker that `news` wakes.
+    more: Notify,
+}
+
+struct State<T> {
+    lanes: Vec<Lane<T>>,
+    /// For each lane, how many workers may serve it, and how many do.
+    limits: Vec<usize>,
+    busy: Vec<usize>,
+    /// Lanes that also have a limit together, and that limit.
+    joint: (Vec<usize>, usize),
+    /// For each worker, the lane that it serves: from taking an item until it asks for the next.
+    serves: Vec<Option<usize>>,
+    /// The lane that comes first among equals.
+    turn: usize,
+}
+
+impl<T: Ordered> Queue<T> {
+    /// A queue for workers with the numbers `0..workers`, and with a lane for each of `limits`.
+    pub(crate) fn new(workers: usize, limits: impl IntoIterator<Item = usize>) -> Arc<Self> {
+        let limits = Vec::from_iter(limits);
+        Arc::new(Self {
+            state: Mutex::new(State {
+                lanes: limits.iter().map(|_| Lane::new(workers)).collect(),
+                busy: vec![0; limits.len()],
+                limits,
+                joint: (Vec::new(), workers),
+                serves: vec![None; workers],
+                turn: 0,
+            }),
+            news: Notify::new(),
+            more: Notify::new(),
+        })
+    }
+
+    /// Lets no more than `workers` serve these lanes together.
+    pub(crate) fn limit_together(&self, lanes: Vec<usize>, workers: usize) {
+        self.lock().joint = (lanes, workers);
+    }
+
+    pub(crate) fn push(&self, item: T) {
+        let (mut state, lane) = (self.lock(), item.lane());
+        state.put(item, End::Back);
+        let has_room = state.has_room(lane);
+        drop(state);
+        if !has_room {
+            self.more.notify_waiters();
+        }
+        self.news.notify_last();
+    }
+
+    /// Returns an item to the front. To keep the order of several, put the last one back first.
+    pub(crate) fn put_back(&self, taken: Taken<T>) {
+        // While the key is still owned, so that no other worker gets the item behind it.
+        self.lock().put(taken.item, End::Front);
+        if let Some(mut ownership) = taken.ownership {
+            ownership.then = End::Front;
+        }
+        self.news.notify_last();
+    }
+
+    /// The next item that this worker may have, if one waits. The worker is done with its last one.
+    pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+        let mut state = self.lock();
+        state.assign(worker);
+        self.take_from_lane(state, worker)
+    }
+
+    /// One more item of the lane that this worker serves, if one waits.
+    pub(crate) fn try_take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+        self.take_from_lane(self.lock(), worker)
+    }
+
+    fn take_from_lane(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, State<T>>,
+        worker: usize,
+    ) -> Option<Taken<T>> {
+        let lane = state.serves[worker]?;
+        let item = state.lanes[lane].take(worker);
+        let has_more = state.needs_worker();
+        drop(state);
+        if has_more {
+            // Notifications do not add up, so each worker wakes the next.
+            self.news.notify_last();
+        }
+        let item = item?;
+        let ownership = item.ordering_key().map(|key| Ownership {
+            queue: Arc::clone(self),
+            lane,
+            key,
+            then: End::Back,
+        });
+        Some(Taken { item, ownership })
+    }
+
+    /// The next item, as soon as there is one. Loses nothing when it is dropped.
+    pub(crate) async fn take(self: &Arc<Self>, worker: usize) -> Taken<T> {
+        loop {
+            if let Some(taken) = self.try_take(worker) {
+                return taken;
+            }
+            self.news.notified().await;
+        }
+    }
+
+    /// Waits for one more item of the worker's lane; `None` as soon as another lane needs a worker.
+    pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+        loop {
+            let more = self.more.notified();
+            let is_needed = self.lock().needs_worker();
+            let taken = self.try_take_more(worker);
+            if taken.is_some() || is_needed {
+                return taken;
+            }
+            tokio::select! {
+                () = self.news.notified() => {}
+                () = more => {}
+            }
+        }
+    }
+
+    /// Everything that waits, whoever owns its key.
+    pub(crate) fn try_drain(&self) -> Vec<T> {
+        self.lock().lanes.iter_mut().flat_map(Lane::drain).collect()
+    }
+
+    /// Everything that waits, as soon as something does. Loses nothing when it is dropped.
+    pub(crate) async fn drain(&self) -> Vec<T> {
+        loop {
+            let drained = self.try_drain();
+            if !drained.is_empty() {
+                return drained;
+            }
+            self.news.notified().await;
+        }
+    }
+
+    /// One worker's share of a lane's items, with the one that it has taken.
+    pub(crate) fn fair_share(&self, lane: usize) -> usize {
+        let state = self.lock();
+        (state.lanes[lane].len() + 1).div_ceil(state.limits[lane])
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T: Ordered> State<T> {
+    fn put(&mut self, item: T, end: End) {
+        self.lanes[item.lane()].put(item, end);
+    }
+
+    /// Sends a worker to the lane with the fewest workers, of those that have room and something for it.
+    fn assign(&mut self, worker: usize) {
+        if let Some(left) = self.serves[worker] {
+            self.busy[left] -= 1;
+        }
+        let open = self
+            .with_room()
+            .filter(|lane| self.lanes[*lane].has_for(worker));
+        self.serves[worker] = open.min_by_key(|lane| self.busy[*lane]);
+        if let Some(lane) = self.serves[worker] {
+            self.busy[lane] += 1;
+            self.turn = lane + 1;
+        }
+    }
+
+    fn needs_worker(&self) -> bool {
+        self.with_room()
+            .any(|lane| self.lanes[lane].has_for_anybody())
+    }
+
+    fn with_room(&self) -> impl Iterator<Item = usize> {
+        let in_turn = (self.turn..self.lanes.len()).chain(0..self.turn);
+        in_turn.filter(|lane| self.has_room(*lane))
+    }
+
+    fn has_room(&self, lane: usize) -> bool {
+        let (lanes, limit) = &self.joint;
+        let together = || lanes.iter().map(|lane| self.busy[*lane]).sum::<usize>();
+        self.busy[lane] < self.limits[lane] && (!lanes.contains(&lane) || together() < *limit)
+    }
+}
+
+/// An item that a worker has taken. While it lives, no other worker gets an item with its ordering key.
+pub(crate) struct Taken<T: Ordered> {
+    item: T,
+    ownership: Option<Ownership<T>>,
+}
+
+impl<T: Ordered> Taken<T> {
+    /// An item that did not come from the queue, and so owns no key.
+    pub(crate) const fn unowned(item: T) -> Self {
+        Self {
+            item,
+            ownership: None,
+        }
+    }
+
+    /// The item alone: what has the same ordering key goes on without it.
+    pub(crate) fn release(self) -> T {
+        self.item
+    }
+}
+
+impl<T: Ordered> Deref for Taken<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.item
+    }
+}
+
+impl<T: Ordered> DerefMut for Taken<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.item
+    }
+}
+
+struct Ownership<T: Ordered> {
+    queue: Arc<Queue<T>>,
+    lane: usize,
+    key: OrderingKey,
+    /// Where the key goes when nobody owns it any more.
+    then: End,
+}
+
+impl<T: Ordered> Drop for Ownership<T> {
+    fn drop(&mut self) {
+        let is_ready = self.queue.lock().lanes[self.lane].release(self.key, self.then);
+        if is_ready {
+            self.queue.news.notify_last();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// The letter is the ordering key; capitals have a lane of their own.
+    impl Ordered for &str {
+        fn lane(&self) -> usize {
+            usize::from(self.starts_with(char::is_uppercase))
+        }
+
+        fn ordering_key(&self) -> Option<OrderingKey> {
+            Some(OrderingKey::of(&self[..1]))
+        }
+    }
+
+    #[test]
+    fn a_worker_goes_to_the_lane_that_has_fewest_and_never_beyond_its_limit() {
+        let queue = Queue::new(4, [2, 2]);
+        for item in ["a", "b", "c", "d", "A", "B"] {
+            queue.push(item);
+        }
+        let taken =
+            [0, 1, 1, 1, 2, 0].map(|worker| queue.try_take(worker).map_or("", |item| *item));
+        assert_eq!(taken, ["a", "A", "B", "b", "", "c"]);
+    }
+
+    #[test]
+    fn a_worker_that_waits_for_more_of_a_full_lane_is_woken() {
+        let queue = Queue::new(2, [1]);
+        queue.push("a");
+        let _first = queue.try_take(0);
+        let (mut more, mut idle) = (Box::pin(queue.take_more(0)), Box::pin(queue.take(1)));
+        assert!(more.as_mut().now_or_never().is_none() && idle.as_mut().now_or_never().is_none());
+        queue.push("b");
+        assert_eq!(more.now_or_never().flatten().as_deref(), Some(&"b"));
+    }
+
+    #[test]
+    fn lanes_take_turns_with_one_worker() {
+        let queue = Queue::new(1, [1, 1]);
+        for item in ["a", "b", "A", "B"] {
+            queue.push(item);
+        }
+        assert_eq!(
+            [0; 4].map(|worker| *queue.try_take(worker).unwrap()),
+            ["a", "A", "b", "B"]
+        );
+    }
+
+    #[test]
+    fn what_is_put_back_keeps_its_place_under_its_key() {
+        let queue = Queue::new(2, [2]);
+        for item in ["a1", "a2", "a3"] {
+            queue.push(item);
+        }
+        let [first, second] = [0, 0].map(|worker| queue.try_take(worker).unwrap());
+        queue.put_back(second);
+        assert!(queue.try_take(1).is_none(), "the key has an owner");
+        queue.push("b1");
+        queue.put_back(first);
+        let first = queue.try_take(1).unwrap();
+        assert_eq!((*first, *queue.try_take(0).unwrap()), ("a1", "b1"));
+        assert!(queue.try_take(0).is_none(), "the key has a new owner");
+        assert_eq!(queue.try_drain(), ["a2", "a3"]);
+    }
+}

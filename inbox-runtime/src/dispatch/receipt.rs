@@ -1,0 +1,58 @@
+//! A delivery from its arrival until it is settled. The jobs of its consumers share it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use inbox_core::{Disposition, Peer, Settle, SettleToken};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::process::{LeasedRow, Revocable};
+
+pub(super) struct Receipt {
+    pub(super) at: Instant,
+    pub(super) peer: Peer,
+    pub(super) settle: Arc<dyn Settle>,
+    pub(super) token: SettleToken,
+    /// The delivery's place in the prefetch.
+    pub(super) slot: OwnedSemaphorePermit,
+    /// `None` unless the message was leased from the database.
+    pub(super) row: Option<Arc<LeasedRow>>,
+    pub(super) is_redelivered: bool,
+    /// Zero if the broker does not count deliveries.
+    pub(super) earlier_deliveries: u32,
+    pub(super) jobs: usize,
+    pub(super) acked_jobs: AtomicUsize,
+}
+
+impl Receipt {
+    /// Returns how long the message waited in the database after its last try.
+    pub(super) fn waited(&self) -> Option<Duration> {
+        self.row.as_ref()?.waited
+    }
+
+    /// Ends one job's part. The last job gets the receipt and the disposition, which is an ack only if every job acked.
+    pub(super) fn close(self: Arc<Self>, disposition: Disposition) -> Option<(Self, Disposition)> {
+        if disposition == Disposition::Ack {
+            self.acked_jobs.fetch_add(1, Ordering::Relaxed);
+        }
+        let mut receipt = Arc::into_inner(self)?;
+        let disposition = match disposition {
+            Disposition::Ack if *receipt.acked_jobs.get_mut() < receipt.jobs => {
+                Disposition::Nack { delay: None }
+            }
+            disposition => disposition,
+        };
+        Some((receipt, disposition))
+    }
+}
+
+impl Revocable for Receipt {
+    fn is_revoked(&self) -> bool {
+        match self.peer {
+            // A webhook sender that has hung up may never send again, so its message is still worth processing.
+            Peer::Sender => self.settle.is_gone(),
+            _ => self.settle.is_revoked(&self.token),
+        }
+    }
+}

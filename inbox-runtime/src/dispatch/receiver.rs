@@ -1,0 +1,127 @@
+//! Receives from one source of a broker, and opens it again whenever it is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
+
+use super::dispatcher::Dispatcher;
+use super::prefetch::Prefetch;
+use super::route::Route;
+use super::routing;
+use super::source_checks::SourceChecks;
+use crate::backoff;
+use crate::db::InboxDatabase;
+use crate::observe::SourceTracker;
+
+/// How long a source may take to open, and to stop delivering.
+const OPEN_LIMIT: Duration = Duration::from_secs(30);
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+
+pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
+    pub(crate) source: Box<dyn Source>,
+    pub(crate) route: Route<Db>,
+    pub(crate) demands: SourceChecks,
+    pub(crate) watch: Arc<SourceTracker>,
+}
+
+impl<Db: InboxDatabase> BrokerReceiver<Db> {
+    /// Runs until the shutdown, and then until every delivery is settled.
+    pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
+        // Only a delivery resets it: a source that opens and is lost at once keeps its back-off.
+        let mut tries = 0_u32;
+        while let Some(opened) = dispatcher.cx.unless_stopped(self.open(&dispatcher)).await {
+            tries = tries.saturating_add(1);
+            let (what, error) = match opened {
+                Err(error) => ("the source cannot be opened; trying again", error),
+                Ok((assignment, route)) => {
+                    match self
+                        .receive(&dispatcher, assignment, route, &mut tries)
+                        .await
+                    {
+                        Ok(()) => return,
+                        Err(error) => ("the source was lost; opening it again", error),
+                    }
+                }
+            };
+            self.watch.health.record_down(&error);
+            tracing::warn!(
+                source = %self.route.source,
+                system = self.route.system,
+                failures = tries,
+                error = &error as &dyn std::error::Error,
+                "{what}"
+            );
+            // Also after deliveries: a source whose acks are refused delivers and is lost, again and again.
+            dispatcher.cx.pause(backoff::reconnect(tries)).await;
+        }
+    }
+
+    /// Opens the source, unless its broker is now set up so that messages would be lost or processed twice.
+    async fn open(
+        &mut self,
+        dispatcher: &Dispatcher<Db>,
+    ) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
+        let opening = async {
+            let learned = self.source.inspect(&self.demands.needs).await?;
+            self.demands.warn(&learned);
+            let problems = self.demands.unmet(&learned);
+            if !problems.is_empty() {
+                return Err(SourceError::new(problems.join("; ")));
+            }
+            let assignment = self.source.open(dispatcher.prefetch).await?;
+            tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
+            self.watch.health.record_up();
+            Ok((assignment, Arc::new(self.route.with(learned.capabilities))))
+        };
+        let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
+        opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
+    }
+
+    /// Queues what the assignment delivers until it is lost, or until the shutdown.
+    async fn receive(
+        &self,
+        dispatcher: &Dispatcher<Db>,
+        mut assignment: Assignment,
+        route: Arc<Route<Db>>,
+        tries: &mut u32,
+    ) -> Result<(), SourceError> {
+        // Of this assignment alone: what an earlier one left behind is void, and may linger.
+        let prefetch = Prefetch::new(dispatcher.prefetch);
+        self.watch.meters.follow(&prefetch.slots);
+        // The source is asked even while every slot is taken: that is how its loss is noticed.
+        while let Some(next) = dispatcher
+            .cx
+            .unless_stopped(assignment.deliveries.next())
+            .await
+        {
+            let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
+            *tries = 0;
+            self.watch.meters.consumed.increment(1);
+            // Here, because the only worker may be the one that has the copy.
+            if route.capabilities.peer == Peer::Client
+                && routing::is_in_flight(dispatcher, &route, &delivery.envelope)
+            {
+                assignment.settle.reply(&delivery.token, Reply::InProgress);
+                let verdicts = vec![(delivery.token, Disposition::Nack { delay: None })];
+                dispatcher
+                    .cx
+                    .unless_stopped(assignment.settle.settle(verdicts))
+                    .await;
+                continue;
+            }
+            let Some(slot) = prefetch.slot().await else {
+                break;
+            };
+            let settle = Arc::clone(&assignment.settle);
+            routing::enqueue(dispatcher, &route, delivery, settle, slot, None);
+        }
+        let stopped = tokio::time::timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
+        if stopped.is_err() {
+            tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
+        }
+        // With the assignment goes the channel that settles its deliveries.
+        prefetch.all_settled().await;
+        Ok(())
+    }
+}

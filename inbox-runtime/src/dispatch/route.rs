@@ -1,0 +1,101 @@
+//! A source, with the handlers that listen to it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Once};
+
+use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, MessageId, OrderBy};
+
+use super::breaker::Breaker;
+use crate::db::InboxDatabase;
+use crate::observe::Counters;
+use crate::process::{Registered, listens_to, takes_type};
+use crate::wording::place;
+
+/// A handler, with the state that dispatching keeps for it.
+pub(crate) struct Subscriber<Db: InboxDatabase> {
+    pub(crate) handler: Arc<Registered<Db>>,
+    /// The lane of its consumer in the queue.
+    pub(crate) lane: usize,
+    pub(crate) breaker: Breaker,
+    /// For messages that cannot be stored. It is separate because storing a message does not show that its handler works.
+    pub(crate) store_breaker: Breaker,
+    /// Guards the warning that `order_by` found no key.
+    pub(crate) missing_key_warning: Once,
+}
+
+pub(crate) struct Route<Db: InboxDatabase> {
+    pub(crate) source: String,
+    pub(crate) system: &'static str,
+    pub(crate) capabilities: Capabilities,
+    pub(crate) id_sources: Vec<IdSource>,
+    pub(crate) id_scope: Option<String>,
+    pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
+    /// The types that are acknowledged without a handler.
+    pub(crate) ignored: Arc<BTreeSet<String>>,
+    /// The counters and the breaker for messages that no handler takes.
+    pub(crate) unrouted: Arc<Counters>,
+    pub(crate) breaker: Arc<Breaker>,
+}
+
+impl<Db: InboxDatabase> Clone for Route<Db> {
+    fn clone(&self) -> Self {
+        self.with(self.capabilities.clone())
+    }
+}
+
+impl<Db: InboxDatabase> Route<Db> {
+    /// Returns the same route with other capabilities.
+    pub(crate) fn with(&self, capabilities: Capabilities) -> Self {
+        Self {
+            source: self.source.clone(),
+            system: self.system,
+            capabilities,
+            id_sources: self.id_sources.clone(),
+            id_scope: self.id_scope.clone(),
+            subscribers: self.subscribers.clone(),
+            ignored: Arc::clone(&self.ignored),
+            unrouted: Arc::clone(&self.unrouted),
+            breaker: Arc::clone(&self.breaker),
+        }
+    }
+
+    pub(crate) fn handlers(&self) -> impl Iterator<Item = &Arc<Registered<Db>>> {
+        self.subscribers.iter().map(|it| &it.handler)
+    }
+
+    /// Returns the subscribers that take a message of this type.
+    pub(crate) fn subscribers_of<'r>(
+        &'r self,
+        type_name: Option<&str>,
+    ) -> impl Iterator<Item = &'r Arc<Subscriber<Db>>> {
+        self.subscribers.iter().filter(move |it| {
+            listens_to(&it.handler.spec, &self.source) && takes_type(&it.handler.spec, type_name)
+        })
+    }
+
+    pub(crate) fn ordering_key<'e>(
+        &self,
+        envelope: &'e Envelope,
+        subscriber: &Subscriber<Db>,
+    ) -> Option<Cow<'e, str>> {
+        let spec = &subscriber.handler.spec;
+        let by_source = self.capabilities.orders_by_key.then_some(OrderBy::Key);
+        let key = envelope.ordering_key(spec.order_by.or(by_source)?);
+        // In stored mode, a message without a key is dead-lettered instead.
+        if let (None, Some(by), false) = (&key, spec.order_by, spec.is_stored()) {
+            subscriber.missing_key_warning.call_once(|| {
+                tracing::warn!(
+                    "`order_by = \"{by}\"` of {} finds no text or integer in a message, so such messages run in any order; \
+                     correct the option or the producer (this is said once)",
+                    place(spec)
+                );
+            });
+        }
+        key
+    }
+
+    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {
+        envelope.identify(from, &self.id_sources, self.id_scope.as_deref())
+    }
+}

@@ -1,0 +1,144 @@
+//! Makes jobs of a delivery: one for each consumer that takes it.
+
+use std::collections::BTreeSet;
+use std::iter::repeat_n;
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::{Delivery, Envelope, Settle};
+use smallvec::{SmallVec, smallvec};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::dispatcher::Dispatcher;
+use super::job::{Job, Unrouted};
+use super::receipt::Receipt;
+use super::route::{Route, Subscriber};
+use crate::db::InboxDatabase;
+use crate::process::{LeasedRow, handler_of_row};
+use crate::wording::list;
+
+/// What each job of a delivery is for. There is at least one.
+type Parts<Db> = SmallVec<[Result<Arc<Subscriber<Db>>, Unrouted>; 2]>;
+
+pub(crate) fn enqueue<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    route: &Arc<Route<Db>>,
+    delivery: Delivery,
+    settle: Arc<dyn Settle>,
+    slot: OwnedSemaphorePermit,
+    row: Option<Arc<LeasedRow>>,
+) {
+    let parts = parts(route, &delivery.envelope, row.as_deref());
+    let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
+    let receipt = Arc::new(Receipt {
+        at: Instant::now(),
+        peer: route.capabilities.peer,
+        settle,
+        token: delivery.token,
+        slot,
+        row,
+        is_redelivered: delivery.redelivered || earlier_deliveries > 0,
+        earlier_deliveries,
+        jobs: parts.len(),
+        acked_jobs: 0.into(),
+    });
+    // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
+    let copies = repeat_n((delivery.envelope, receipt), parts.len());
+    for ((envelope, receipt), subscriber) in copies.zip(parts) {
+        dispatcher.submit(Job::new(envelope, Arc::clone(route), receipt, subscriber));
+    }
+}
+
+/// Returns `true` if a copy of the message is in flight in this process.
+pub(super) fn is_in_flight<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    route: &Route<Db>,
+    envelope: &Envelope,
+) -> bool {
+    route.handlers().any(|handler| {
+        let id = route.id_of(envelope, handler.spec.id);
+        id.is_ok_and(|id| {
+            dispatcher
+                .in_flight
+                .contains(&(handler.consumer.clone(), id))
+        })
+    })
+}
+
+fn parts<Db: InboxDatabase>(
+    route: &Route<Db>,
+    envelope: &Envelope,
+    row: Option<&LeasedRow>,
+) -> Parts<Db> {
+    if let Some(why) = row.and_then(|row| row.unreadable.clone()) {
+        return smallvec![Err(Unrouted::NoHandler(why))];
+    }
+    let type_name = envelope.type_name();
+    let type_name = type_name.as_deref();
+    let consumer = row.and_then(LeasedRow::addressee);
+    let parts: Parts<Db> = match consumer {
+        Some(consumer) => SmallVec::from_iter(
+            handler_of_row(
+                &route.subscribers,
+                |it| &it.handler.spec,
+                consumer,
+                &route.source,
+                type_name,
+            )
+            .cloned()
+            .map(Ok),
+        ),
+        None => route.subscribers_of(type_name).cloned().map(Ok).collect(),
+    };
+    if parts.is_empty() {
+        return smallvec![Err(without_handler(route, envelope, row))];
+    }
+    if row.is_none() {
+        for subscriber in parts.iter().flatten() {
+            subscriber.handler.count_delivery(&route.source, type_name);
+        }
+    }
+    parts
+}
+
+pub(super) fn without_handler<Db: InboxDatabase>(
+    route: &Route<Db>,
+    envelope: &Envelope,
+    row: Option<&LeasedRow>,
+) -> Unrouted {
+    let consumer = row.and_then(LeasedRow::addressee);
+    let why = match envelope.type_name().as_deref() {
+        None => match envelope.body() {
+            Ok(_) => format!(
+                "the message has no type, and the handlers of its source take only {}; let the producer set the \
+                 type (the guide's chapter on producers says where), or leave `on` off a handler",
+                types_taken(route, consumer)
+            ),
+            Err(why) => format!("the message has no type that can be read: {why}"),
+        },
+        Some(name) if !route.ignored.contains(name) => {
+            format!(
+                "no handler{} takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
+                 builder's `.ignore([..])`",
+                consumer
+                    .map(|name| format!(" of `{name}`"))
+                    .unwrap_or_default(),
+                types_taken(route, consumer)
+            )
+        }
+        // Somebody wants it processed, so it must not vanish in a process that ignores it.
+        Some(_) if row.is_some_and(|row| !row.is_unidentified) => {
+            "messages of its type are ignored".to_owned()
+        }
+        Some(_) => return Unrouted::Ignored,
+    };
+    Unrouted::NoHandler(why)
+}
+
+fn types_taken<Db: InboxDatabase>(route: &Route<Db>, consumer: Option<&str>) -> String {
+    let specs = route.handlers().map(|handler| &handler.spec);
+    let types = specs
+        .filter(|spec| consumer.is_none_or(|name| name == spec.consumer))
+        .flat_map(|spec| spec.on);
+    list(BTreeSet::from_iter(types.copied()).into_iter())
+}

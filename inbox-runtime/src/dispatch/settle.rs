@@ -1,0 +1,336 @@
+//! Decides where a job goes after a pass: it is acked, nacked, parked, or returned to the queue.
+//!
+//! After a crash here the broker delivers the message again, and its claim identifies it as a duplicate.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use inbox_core::{Disposition, IdFrom, MessageId, Peer, Reply, Settle, SettleToken};
+use smallvec::SmallVec;
+
+use super::dispatcher::Dispatcher;
+use super::job::{Job, Status};
+use super::queue::Taken;
+use super::receipt::Receipt;
+use super::route::Route;
+use crate::backoff::LASTING;
+use crate::db::InboxDatabase;
+use crate::observe::Step;
+use crate::process::{
+    Connection, Invalid, Outcome, Retry, dead_letter_invalid, park, park_unidentified,
+};
+use crate::settings::RetryPolicy;
+
+/// How long a worker waits for the broker to confirm an ack or a nack.
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The maximum delay for which an HTTP request is kept waiting.
+const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
+
+/// How often a held job checks whether the breaker has closed.
+const BREAKER_CHECK: Duration = Duration::from_secs(1);
+
+/// The delay before a job runs again whose commit may have been lost.
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
+
+/// A connection, and the jobs that have finished on it but are not durable yet.
+pub(crate) struct Settler<'d, Db: InboxDatabase> {
+    pub(crate) dispatcher: &'d Dispatcher<Db>,
+    pub(crate) conn: Connection<'d, Db>,
+    unacked: Vec<Job<Db>>,
+}
+
+enum Next {
+    /// The delivery is acked when all of its jobs have finished.
+    Ack,
+    Requeue,
+    /// The job waits at its source.
+    Nack(Option<Duration>),
+    /// The job waits in memory, unsettled.
+    Delay(Duration),
+}
+
+impl<'d, Db: InboxDatabase> Settler<'d, Db> {
+    pub(crate) fn new(dispatcher: &'d Dispatcher<Db>) -> Self {
+        Self {
+            dispatcher,
+            conn: Connection::new(&dispatcher.cx),
+            unacked: Vec::new(),
+        }
+    }
+
+    pub(super) const fn unacked(&self) -> usize {
+        self.unacked.len()
+    }
+
+    /// Acts on the status of each job.
+    pub(crate) async fn settle(&mut self, jobs: impl IntoIterator<Item = Taken<Job<Db>>>) {
+        self.reopen_lost();
+        let Dispatcher {
+            cx, queue, delayed, ..
+        } = self.dispatcher;
+        let (mut requeued, mut nacked) = (Vec::new(), Vec::new());
+        for job in jobs {
+            match next(&job, cx.settings.retry.max_delay_in_memory) {
+                Next::Ack => self.unacked.push(job.release()),
+                Next::Requeue => requeued.push(job),
+                Next::Nack(delay) => nacked.push((job.release(), delay)),
+                Next::Delay(delay) => delayed.push(job.release(), delay),
+            }
+        }
+        while let Some(job) = requeued.pop() {
+            queue.put_back(job);
+        }
+        // Brokers come last, so that nothing in the queue waits for them.
+        for (job, delay) in nacked {
+            nack(vec![job], delay).await;
+        }
+        self.ack_if_durable().await;
+    }
+
+    /// Makes the finished jobs durable, and acks them.
+    pub(crate) async fn flush(&mut self) {
+        if !self.conn.is_durable() {
+            Box::pin(self.conn.flush()).await;
+            self.reopen_lost();
+            self.ack_if_durable().await;
+        }
+    }
+
+    /// Acks the finished jobs and returns the connection to the pool.
+    pub(crate) async fn release(&mut self) {
+        self.flush().await;
+        self.conn.release().await;
+    }
+
+    /// Makes jobs run again that were waiting for the flush of a lost session. If their commits survived, they are duplicates.
+    fn reopen_lost(&mut self) {
+        if !self.conn.take_lost_commits() || self.unacked.is_empty() {
+            return;
+        }
+        tracing::warn!(
+            deliveries = self.unacked.len(),
+            "the session was lost before its commits were flushed; their messages are tried again"
+        );
+        for mut job in self.unacked.drain(..) {
+            job.reopen();
+            self.dispatcher.delayed.push(job, REOPEN_DELAY);
+        }
+    }
+
+    async fn ack_if_durable(&mut self) {
+        if !self.conn.is_durable() {
+            return;
+        }
+        let hook = &self.dispatcher.cx.hook;
+        let closed = self.unacked.drain(..).filter_map(|mut job| {
+            send_reply(&mut job);
+            let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
+            if disposition == Disposition::Ack {
+                let id = job.envelope.id.as_deref().unwrap_or_default();
+                hook.reach(Step::BeforeAck, id);
+            }
+            Some((job.route, receipt, disposition))
+        });
+        let closed = closed.collect();
+        send_all(closed).await;
+    }
+
+    /// Returns the delay of a job that must wait in the database, because neither memory nor its source can hold it.
+    pub(super) fn parking_delay(&self, job: &Job<Db>, outcome: Outcome) -> Option<Duration> {
+        let why = outcome.err()?;
+        let in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
+        let (delay, fits_memory) = match why {
+            // A delay that the handler asked for is not an error, so a webhook sender should not hear of it.
+            Retry::Failed {
+                delay,
+                is_requested: true,
+            } if job.receipt.peer == Peer::Sender => return Some(delay),
+            Retry::Failed { delay, .. } | Retry::Postponed { delay, .. } => {
+                (delay, delay <= in_memory && delay < job.time_left())
+            }
+            // It makes room in the prefetch for the next probe.
+            Retry::ProbeFailed { retry_after } => (job.probe_delay(retry_after), false),
+            _ => return None,
+        };
+        let may_park = job.receipt.peer != Peer::Client;
+        (may_park && !fits_memory && !job.source_can_delay(delay, why)).then_some(delay)
+    }
+
+    pub(super) async fn park(&mut self, job: &mut Job<Db>, id: &MessageId, delay: Duration) {
+        let Ok(subscriber) = job.subscriber.clone() else {
+            return;
+        };
+        let outcome = park(
+            &mut self.conn,
+            &subscriber.handler,
+            job.message(),
+            id,
+            delay,
+        )
+        .await;
+        match outcome {
+            Ok(_) => self.dispatcher.backlog.scheduled.notify_one(),
+            Err(Retry::ALONE) => {}
+            Err(_) => job.park_until = Instant::now().checked_add(delay),
+        }
+        job.record(Some(id), outcome);
+    }
+
+    /// Dead-letters, refuses or parks a message that cannot be given to a handler, and settles it.
+    pub(crate) async fn settle_invalid(&mut self, mut job: Taken<Job<Db>>, invalid: Invalid) {
+        let mut outcome = self.finish_invalid(&mut job, &invalid).await;
+        job.inform_breaker(outcome);
+        if let Some(delay) = self.parking_delay(&job, outcome) {
+            outcome = park_unidentified(&mut self.conn, &job.message(), delay).await;
+            self.dispatcher.backlog.scheduled.notify_one();
+        }
+        job.record(None, outcome);
+        self.settle([job]).await;
+    }
+
+    async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
+        let peer = job.receipt.peer;
+        match invalid {
+            Invalid::NoId(problem) if peer != Peer::Broker => {
+                // A client reads its reply, but possibly nobody reads what a webhook sender is told.
+                if peer == Peer::Sender {
+                    tracing::warn!(source = job.route.source, %problem, "a message was refused");
+                }
+                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
+            }
+            Invalid::NoHandler(text) if peer == Peer::Client => {
+                return Err(job.message().refuse(Reply::Invalid(text.clone())));
+            }
+            Invalid::NoHandler(text) => self.leave_for_another_version(job, text)?,
+            _ => {}
+        }
+        if job.is_probe {
+            return Err(Retry::ProbeFailed { retry_after: None });
+        }
+        let subscriber = job.subscriber.as_ref();
+        let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
+        let id = job.id(from).ok();
+        let id = id.as_ref().map(MessageId::as_str);
+        dead_letter_invalid(&mut self.conn, &job.message(), id, invalid).await
+    }
+
+    /// Leaves a stored message in the database for a day if this process has no handler for it.
+    ///
+    /// The process that stored it had one, so a rolling update or a rollback may be under way.
+    fn leave_for_another_version(&self, job: &Job<Db>, problem: &str) -> Result<(), Retry> {
+        let row = job
+            .row()
+            .filter(|row| row.is_kept && row.unreadable.is_none());
+        let Some(age) = row
+            .and_then(|row| row.age)
+            .filter(|age| *age < RetryPolicy::DAY)
+        else {
+            return Ok(());
+        };
+        let what = "a stored message is left for the version that stored it";
+        self.dispatcher.cx.monitor.report_fault(what, problem);
+        let delay = (age / 4).clamp(Duration::from_secs(1), Duration::from_secs(50));
+        Err(Retry::Infrastructure(Some(delay)))
+    }
+}
+
+fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
+    let delay = match job.status {
+        Status::Finished => return Next::Ack,
+        Status::Ready => return Next::Requeue,
+        Status::Held(_) if job.must_be_acked() => return Next::Requeue,
+        Status::Held(delay) => delay.min(BREAKER_CHECK),
+        Status::Waiting {
+            why: Retry::CutOff | Retry::Refused,
+            ..
+        } => return Next::Nack(None),
+        Status::Waiting { until, why } => {
+            let delay = until.saturating_duration_since(Instant::now());
+            // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
+            let stays_for_now = job.receipt.peer != Peer::Broker
+                && matches!(why, Retry::Infrastructure(_) | Retry::Postponed { .. })
+                && job.history.uncounted_tries < LASTING
+                && delay <= MAX_REQUEST_DELAY;
+            let has_writes = job.park_until.is_some() || job.history.has_unwritten_state();
+            if job.source_can_delay(delay, why) && !has_writes && !stays_for_now {
+                return Next::Nack(Some(delay));
+            }
+            // A long delay is split up, to notice when the delivery is revoked.
+            delay.min(max_in_memory)
+        }
+    };
+    match job.time_left() {
+        Duration::ZERO => Next::Nack(None),
+        left => Next::Delay(delay.min(left)),
+    }
+}
+
+/// Deliveries whose last job has ended. Closing a receipt consumes it, so each delivery is settled once.
+type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Disposition); 1]>;
+
+/// Asks the sources to deliver these messages again. Returns the number of jobs.
+pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
+    let count = jobs.len();
+    let closed = jobs.into_iter().filter_map(|mut job| {
+        send_reply(&mut job);
+        let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
+        Some((job.route, receipt, disposition))
+    });
+    let closed = closed.collect();
+    send_all(closed).await;
+    count
+}
+
+fn send_reply<Db: InboxDatabase>(job: &mut Job<Db>) {
+    if let Some(reply) = job.history.reply.take() {
+        job.receipt.settle.reply(&job.receipt.token, *reply);
+    }
+}
+
+/// Makes one call for each run of deliveries from the same assignment.
+async fn send_all<Db: InboxDatabase>(closed: Closed<Db>) {
+    let mut closed = closed.into_iter().peekable();
+    while let Some((route, first, disposition)) = closed.next() {
+        let settle = &first.settle;
+        let mut dispositions = vec![(first.token, disposition)];
+        // Their prefetch slots stay taken until the broker responds.
+        let mut slots = Vec::new();
+        while let Some((_, next, disposition)) =
+            closed.next_if(|(_, next, _)| Arc::ptr_eq(&next.settle, settle))
+        {
+            dispositions.push((next.token, disposition));
+            slots.push(next.slot);
+        }
+        send(&route.source, &**settle, dispositions).await;
+    }
+}
+
+/// Sends acks and nacks. Losing one is harmless: the message is delivered again, and its claim decides.
+async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken, Disposition)>) {
+    let sent = dispositions.len();
+    let settling = AssertUnwindSafe(settle.settle(dispositions)).catch_unwind();
+    let results = match tokio::time::timeout(SETTLE_LIMIT, settling).await {
+        Ok(Ok(results)) => results,
+        _ => Vec::new(),
+    };
+    for result in &results {
+        match result {
+            Ok(()) => tracing::trace!(source, "settled"),
+            Err(error) => tracing::warn!(
+                source,
+                error = error as &dyn std::error::Error,
+                "a delivery was not settled; it will come again"
+            ),
+        }
+    }
+    if results.len() < sent {
+        tracing::warn!(
+            source,
+            deliveries = sent - results.len(),
+            "the broker did not answer the settle; the deliveries may come again"
+        );
+    }
+}

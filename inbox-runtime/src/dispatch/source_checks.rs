@@ -1,0 +1,226 @@
+//! What the inbox demands of a broker's settings, so that no message is lost or processed twice.
+
+use std::time::Duration;
+
+use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
+
+use crate::settings::{MAX_RETENTION, MIN_RETENTION};
+use crate::wording::{in_words, place};
+
+/// How much longer than the longest redelivery a claim is remembered: for clocks that differ, and for a message that
+/// is on its way.
+const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
+
+/// Checked when the inbox is built and whenever the source opens: a broker may come late, and its settings may change.
+#[derive(Debug, Clone)]
+pub(crate) struct SourceChecks {
+    pub(crate) source: String,
+    pub(crate) needs: ConsumerLimits,
+    /// The handlers that listen to it.
+    pub(crate) handlers: Vec<HandlerSpec>,
+    pub(crate) retention: Duration,
+    /// How long a message of it can come again, as the builder was told.
+    pub(crate) redelivery_window: Option<Duration>,
+    /// The largest payload that the database stores, once that is known.
+    pub(crate) storable: Option<Storable>,
+    /// The warnings of the last check.
+    pub(crate) warned: Vec<String>,
+}
+
+/// The largest payload that a database stores.
+#[derive(Debug, Clone)]
+pub(crate) struct Storable {
+    pub(crate) database: &'static str,
+    pub(crate) bytes: u64,
+    pub(crate) limited_by: &'static str,
+}
+
+impl SourceChecks {
+    /// Logs the warnings that the last check did not have.
+    pub(crate) fn warn(&mut self, learned: &BrokerInfo) {
+        for warning in &learned.warnings {
+            if !self.warned.contains(warning) {
+                tracing::warn!(source = %self.source, "{warning}");
+            }
+        }
+        self.warned.clone_from(&learned.warnings);
+    }
+
+    /// What is wrong with a source that is as its broker says.
+    pub(crate) fn unmet(&self, learned: &BrokerInfo) -> Vec<String> {
+        let of_broker = learned.problems.iter();
+        let mut problems: Vec<_> = of_broker
+            .map(|problem| format!("source `{}`: {problem}", self.source))
+            .collect();
+        problems.extend(self.settling(&learned.capabilities));
+        problems.extend(self.remembering(&learned.capabilities));
+        problems.extend(self.storing(&learned.capabilities));
+        problems
+    }
+
+    /// A handler must be able to end before the broker delivers its message once more.
+    fn settling(&self, capabilities: &Capabilities) -> Vec<String> {
+        let Some(window) = capabilities.settle_window else {
+            return Vec::new();
+        };
+        let slow = self.handlers.iter().filter(|spec| spec.timeout > window);
+        slow.map(|spec| {
+            format!(
+                "source `{}`: the broker takes a delivery away after {}{}, but {} may run for {}: its message would be \
+                 delivered again meanwhile; raise the one at the broker, or lower the handler's `timeout`",
+                self.source,
+                in_words(window),
+                setting(capabilities.settle_setting),
+                place(spec),
+                in_words(spec.timeout),
+            )
+        })
+        .collect()
+    }
+
+    /// Claims must outlive the last redelivery of their message.
+    fn remembering(&self, capabilities: &Capabilities) -> Option<String> {
+        let (stated, known) = (self.redelivery_window, capabilities.redelivery_window);
+        // Without a window nothing is known that could contradict.
+        let window = stated.max(known).filter(|window| !window.is_zero())?;
+        let needed = window.saturating_add(RETENTION_MARGIN);
+        let is_possible = (MIN_RETENTION..=MAX_RETENTION).contains(&self.retention);
+        if self.retention >= needed || !is_possible {
+            return None;
+        }
+        let remedy = if needed <= MAX_RETENTION {
+            format!("give `.retention(..)` at least {}", in_words(needed))
+        } else {
+            "let the broker forget its messages earlier".to_owned()
+        };
+        Some(format!(
+            "source `{}` can deliver a message again {}{}, but the retention of {} forgets it earlier (a margin of {} \
+             included), and it would be processed twice; {remedy}",
+            self.source,
+            if window == Duration::MAX {
+                "for ever".to_owned()
+            } else {
+                format!("for {}", in_words(window))
+            },
+            setting(
+                capabilities
+                    .redelivery_setting
+                    .filter(|_| known == Some(window))
+            ),
+            in_words(self.retention),
+            in_words(RETENTION_MARGIN),
+        ))
+    }
+
+    /// What the database cannot store can be neither parked nor kept.
+    fn storing(&self, capabilities: &Capabilities) -> Option<String> {
+        let storable = self.storable.as_ref()?;
+        let bytes = capabilities.max_payload?;
+        (bytes > storable.bytes).then(|| {
+            format!(
+                "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}): a larger one could \
+                 be neither parked nor kept as a dead letter; raise that limit, or lower the broker's",
+                self.source, storable.database, storable.bytes, storable.limited_by
+            )
+        })
+    }
+}
+
+/// What the broker calls it, to be put behind the value.
+fn setting(name: Option<&str>) -> String {
+    name.map(|name| format!(" (`{name}`)")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroUsize;
+
+    use super::*;
+
+    fn demands(retention: Duration) -> SourceChecks {
+        SourceChecks {
+            source: "orders".to_owned(),
+            needs: ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5),
+            handlers: vec![HandlerSpec::new("billing", "app::handler")],
+            retention,
+            redelivery_window: None,
+            warned: Vec::new(),
+            storable: None,
+        }
+    }
+
+    #[test]
+    fn a_retention_within_the_redelivery_window_is_refused_with_both_values() {
+        let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
+        let found = |retention: Duration, window: Option<Duration>| {
+            let mut capabilities = Capabilities::new().redelivery_setting("max_age");
+            capabilities.redelivery_window = window;
+            let of_broker = demands(retention).unmet(&BrokerInfo::new(capabilities));
+            let stated = SourceChecks {
+                redelivery_window: window,
+                ..demands(retention)
+            };
+            let stated = stated.unmet(&BrokerInfo::new(Capabilities::new()));
+            assert_eq!(of_broker.len(), stated.len());
+            for (of_broker, stated) in of_broker.iter().zip(&stated) {
+                assert_eq!(*stated, of_broker.replace(" (`max_age`)", ""));
+            }
+            of_broker
+        };
+        let five_minutes = found(Duration::from_secs(300), Some(days(14)));
+        assert_eq!(five_minutes.len(), 1, "{five_minutes:?}");
+        for word in [
+            "`orders`",
+            "14 days (`max_age`)",
+            "5 minutes",
+            "337 hours",
+            ".retention(",
+        ] {
+            assert!(five_minutes[0].contains(word), "{word}: {five_minutes:?}");
+        }
+        // The window alone is not enough, and the margin is.
+        assert_eq!(found(days(14), Some(days(14))).len(), 1);
+        let enough = days(14) + RETENTION_MARGIN;
+        assert!(found(enough, Some(days(14))).is_empty());
+        assert_eq!(
+            found(enough - Duration::from_nanos(1), Some(days(14))).len(),
+            1
+        );
+        assert!(found(MIN_RETENTION, None).is_empty());
+        let never = found(days(365), Some(Duration::MAX));
+        assert_eq!(never.len(), 1);
+        assert!(never[0].contains("again for ever"), "{never:?}");
+    }
+
+    #[test]
+    fn a_handler_that_outlasts_the_brokers_patience_is_refused_with_both_values() {
+        let window = Duration::from_secs(20);
+        let capabilities = Capabilities::new()
+            .settle_window(window)
+            .settle_setting("ack_wait");
+        let of = |timeout| SourceChecks {
+            handlers: vec![HandlerSpec::new("billing", "app::handler").timeout(timeout)],
+            ..demands(Duration::MAX)
+        };
+        let found = of(window * 2).unmet(&BrokerInfo::new(capabilities.clone()));
+        assert_eq!(found.len(), 1, "{found:?}");
+        for word in [
+            "`orders`",
+            "20 seconds (`ack_wait`)",
+            "app::handler",
+            "40 seconds",
+        ] {
+            assert!(found[0].contains(word), "{word}: {found:?}");
+        }
+        assert!(of(window).unmet(&BrokerInfo::new(capabilities)).is_empty());
+    }
+
+    #[test]
+    fn what_the_broker_finds_is_reported_with_the_sources_name() {
+        let learned = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
+        assert_eq!(
+            demands(Duration::MAX).unmet(&learned),
+            ["source `orders`: no ack policy"]
+        );
+    }
+}

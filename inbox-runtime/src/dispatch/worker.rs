@@ -1,0 +1,184 @@
+//! The loop of a worker: gather a group, process it, settle its jobs.
+//!
+//! A worker is never aborted, because the shutdown waits for it.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::Mode;
+
+use super::dispatcher::Dispatcher;
+use super::gather::{JobGroup, Work, gather};
+use super::job::Job;
+use super::queue::Taken;
+use super::settle::Settler;
+use crate::connection::RELEASE_AFTER;
+use crate::db::InboxDatabase;
+use crate::process::{Group, Lookahead, NextGroup, claims, process};
+
+/// The idle time after which the session is cleaned up.
+const CLEAN_UP_AFTER: Duration = Duration::from_millis(1);
+
+/// With `ack_after_flush`, the maximum number of jobs that wait for a flush.
+const MAX_UNFLUSHED: usize = 64;
+
+/// Works until the shutdown. Returns the number of handlers that the shutdown dropped.
+pub(crate) async fn run_worker<Db: InboxDatabase>(
+    dispatcher: Arc<Dispatcher<Db>>,
+    number: usize,
+) -> usize {
+    let mut worker = Worker {
+        dispatcher: &dispatcher,
+        number,
+        settler: Settler::new(&dispatcher),
+        next: None,
+    };
+    while let Some(work) = worker.take_work().await {
+        match work {
+            Work::Group(mut group) => {
+                worker.run(&mut group).await;
+                worker.settler.settle(group.into_jobs()).await;
+            }
+            Work::Invalid(job, why) => Box::pin(worker.settler.settle_invalid(job, why)).await,
+            Work::Settle(job) => Box::pin(worker.settler.settle([job])).await,
+        }
+    }
+    worker.settler.release().await;
+    worker.settler.conn.cut_off
+}
+
+struct Worker<'d, Db: InboxDatabase> {
+    dispatcher: &'d Dispatcher<Db>,
+    number: usize,
+    settler: Settler<'d, Db>,
+    /// The group that was reserved while the previous one committed.
+    next: Option<JobGroup<Db>>,
+}
+
+impl<Db: InboxDatabase> Worker<'_, Db> {
+    /// Gives each job of a group an outcome.
+    async fn run(&mut self, group: &mut JobGroup<Db>) {
+        let (handler, settler) = (&group.subscriber.handler, &mut self.settler);
+        let first = &mut group.entries[0];
+        let park_until = first.job.park_until.take();
+        if let Some(delay) = park_until.and_then(|at| at.checked_duration_since(Instant::now())) {
+            return Box::pin(settler.park(&mut first.job, &first.id, delay)).await;
+        }
+        // Deferred acks must not wait for work that may be slow.
+        let may_be_slow = handler.spec.is_stored() || handler.spec.has_steps || !group.is_fresh;
+        if may_be_slow && !settler.conn.has_claimed_ahead() {
+            settler.flush().await;
+        }
+        let lookahead = &mut Reservation {
+            dispatcher: self.dispatcher,
+            worker: self.number,
+            next: &mut self.next,
+            mode: handler.spec.mode,
+            unflushed: settler.unacked() + group.entries.len(),
+        };
+        let messages = group.entries.iter_mut();
+        let messages = messages.map(|entry| (entry.job.message(), &entry.id));
+        let messages = Group::new(handler, messages, group.is_fresh, group.permit.take());
+        let outcomes = process(&mut settler.conn, messages, lookahead).await;
+        for (position, outcome) in outcomes.into_iter().enumerate() {
+            let entry = &mut group.entries[position];
+            entry.job.inform_breaker(outcome);
+            match settler.parking_delay(&entry.job, outcome) {
+                Some(delay) => Box::pin(settler.park(&mut entry.job, &entry.id, delay)).await,
+                None => entry.job.record(Some(&entry.id), outcome),
+            }
+        }
+    }
+
+    /// Waits for work. Returns `None` at the shutdown.
+    async fn take_work(&mut self) -> Option<Work<Db>> {
+        if let Some(group) = self.next.take() {
+            return Some(Work::Group(group));
+        }
+        loop {
+            let job = self.take_job().await?;
+            if let Some(mut work) = gather(self.dispatcher, self.number, job) {
+                if let Work::Group(group) = &mut work {
+                    group.linger(self.dispatcher, self.number).await;
+                }
+                return Some(work);
+            }
+        }
+    }
+
+    /// Waits for a job. Meanwhile the session is flushed, then cleaned up, and finally released.
+    async fn take_job(&mut self) -> Option<Taken<Job<Db>>> {
+        let (Dispatcher { cx, queue, .. }, settler) = (self.dispatcher, &mut self.settler);
+        if settler.conn.time_left().is_zero() {
+            Box::pin(settler.release()).await;
+        }
+        if cx.stop.is_cancelled() {
+            return None;
+        }
+        if let Some(job) = queue.try_take(self.number) {
+            return Some(job);
+        }
+        settler.flush().await;
+        // One future throughout, so that the worker keeps its place among those that wait.
+        let mut taking = pin!(cx.unless_stopped(queue.take(self.number)));
+        if let Ok(job) = tokio::time::timeout(CLEAN_UP_AFTER, &mut taking).await {
+            return job;
+        }
+        settler.conn.clean_up().await;
+        let release_after = RELEASE_AFTER.min(settler.conn.time_left());
+        if let Ok(job) = tokio::time::timeout(release_after, &mut taking).await {
+            return job;
+        }
+        settler.release().await;
+        taking.await
+    }
+}
+
+/// Reserves a worker's next group while the current one commits.
+struct Reservation<'w, Db: InboxDatabase> {
+    dispatcher: &'w Dispatcher<Db>,
+    worker: usize,
+    next: &'w mut Option<JobGroup<Db>>,
+    /// The mode of the current group's handler.
+    mode: Mode,
+    /// The number of jobs that would wait for a flush if the current commit deferred it.
+    unflushed: usize,
+}
+
+impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
+    fn reserve(&mut self) -> Option<NextGroup<'_>> {
+        let Dispatcher { cx, queue, .. } = self.dispatcher;
+        let mut next = match gather(self.dispatcher, self.worker, queue.try_take(self.worker)?)? {
+            Work::Group(next) => next,
+            Work::Invalid(job, _) | Work::Settle(job) => {
+                queue.put_back(job);
+                return None;
+            }
+        };
+        let spec = &next.subscriber.handler.spec;
+        // The flush before slow work needs the session between two transactions.
+        let needs_flush = cx.settings.ack_after_flush && (spec.mode != self.mode || spec.has_steps);
+        if next.is_fresh && next.lingers_until().is_none() && !needs_flush {
+            next.permit = cx.exclusive_among(spec.mode).try_shared();
+        }
+        if next.permit.is_none() {
+            next.put_back(self.dispatcher);
+            return None;
+        }
+        let next = &*self.next.insert(next);
+        let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
+        let messages = entries.map(|entry| (&entry.id, &entry.job.envelope, entry.job.row()));
+        Some(NextGroup {
+            begin: &handler.begin,
+            claims: claims(cx, handler, messages),
+            may_defer_flush: self.unflushed < MAX_UNFLUSHED,
+        })
+    }
+
+    fn cancel(&mut self) {
+        if let Some(next) = self.next.take() {
+            next.put_back(self.dispatcher);
+        }
+    }
+}

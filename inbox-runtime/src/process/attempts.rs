@@ -1,0 +1,80 @@
+//! When a message has had enough attempts.
+
+use std::time::Duration;
+
+use crate::db::Counted;
+use crate::settings::RetryPolicy;
+
+/// By default, the attempts of a message whose failure a repeat cannot mend.
+pub(crate) const FEW_ATTEMPTS: u32 = 5;
+
+/// How long a handler tries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Attempts {
+    /// Its `max_attempts`, whatever the failure.
+    AtMost(u32),
+    /// The default, which outlasts a partner's bad night.
+    ForADay,
+}
+
+/// A failure, with what came before it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Spent {
+    /// This one included.
+    pub(crate) attempts: u32,
+    pub(crate) since_first: Duration,
+    /// The delay that would follow.
+    pub(crate) delay: Duration,
+    /// Whether a repeat can mend it.
+    pub(crate) may_pass: bool,
+}
+
+impl Attempts {
+    pub(crate) fn are_used_up(self, spent: Spent) -> bool {
+        let Self::AtMost(most) = self else {
+            // Both must agree: the clock may have jumped, and an operator may have retried the message early.
+            let by_delays = spent.delay.saturating_mul(spent.attempts);
+            let is_day_over = spent.since_first.min(by_delays) >= RetryPolicy::DAY;
+            return spent.attempts >= FEW_ATTEMPTS && (is_day_over || !spent.may_pass);
+        };
+        spent.attempts >= most
+    }
+
+    /// Whether a message must not even run any more.
+    pub(crate) const fn forbid_another(self, counted: Counted) -> bool {
+        match self {
+            Self::AtMost(most) => counted.all() >= most,
+            Self::ForADay => Counted::new(0, counted.starts).all() >= FEW_ATTEMPTS,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spent(attempts: u32, since_first: Duration) -> Spent {
+        Spent {
+            attempts,
+            since_first,
+            delay: RetryPolicy::default().after_failure(attempts),
+            may_pass: true,
+        }
+    }
+
+    #[test]
+    fn the_default_goes_on_for_a_day() {
+        let mut last = spent(1, Duration::ZERO);
+        while !Attempts::ForADay.are_used_up(last) {
+            last = spent(last.attempts + 1, last.since_first + last.delay);
+        }
+        assert_eq!(last.since_first.as_secs() / 3600, 24);
+    }
+
+    #[test]
+    fn neither_a_clock_that_jumps_nor_early_retries_end_the_day() {
+        for (attempts, hours) in [(20, 480), (5000, 1)] {
+            assert!(!Attempts::ForADay.are_used_up(spent(attempts, Duration::from_hours(hours))));
+        }
+    }
+}

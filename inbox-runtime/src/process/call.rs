@@ -1,0 +1,112 @@
+//! Runs a user's code with a time limit and its panics caught, and says what its result means.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use inbox_core::{CallError, Response};
+
+use super::context::Context;
+use super::failure::{Failure, FailureKind};
+use crate::db::{FailureText, InboxDatabase, Session};
+
+/// What a handler returns.
+pub(super) type Returned = Result<Option<Response>, CallError>;
+
+/// Why a user's code did not return.
+pub(super) enum Interrupted {
+    Panicked(String),
+    TimedOut,
+    CutOff,
+}
+
+/// Why a call did not succeed.
+pub(super) enum Unhandled {
+    Failed(Failure),
+    Undecodable(FailureText),
+    /// The messages of a batch at these positions cannot be decoded.
+    SomeUndecodable(Vec<usize>),
+    TimedOut,
+    CutOff,
+}
+
+/// `running` is also dropped inside `catch_unwind`.
+pub(super) async fn supervise<Db: InboxDatabase, T>(
+    cx: &Context<Db>,
+    limit: Duration,
+    running: impl Future<Output = T>,
+) -> Result<T, Interrupted> {
+    // Set before the handler is dropped, so that a panic in that drop does not hide it.
+    let mut interrupted = None;
+    let calling = async {
+        let running = std::pin::pin!(running);
+        interrupted = Some(tokio::select! {
+            biased;
+            returned = running => return Some(returned),
+            () = tokio::time::sleep(limit) => Interrupted::TimedOut,
+            () = cx.cut_off.cancelled() => Interrupted::CutOff,
+        });
+        None
+    };
+    match (AssertUnwindSafe(calling).catch_unwind().await, interrupted) {
+        (_, Some(why)) => Err(why),
+        (Ok(returned), None) => returned.ok_or(Interrupted::CutOff),
+        (Err(panic), None) => Err(Interrupted::Panicked(panic_text(&*panic))),
+    }
+}
+
+/// What the end of a call with so many messages means. The `Display` of a handler's error may panic too.
+pub(super) fn interpret<Db: InboxDatabase>(
+    ended: Result<Returned, Interrupted>,
+    session: &Session<Db>,
+    messages: usize,
+) -> Result<Option<Response>, Unhandled> {
+    let panicked = |text| {
+        Unhandled::Failed(Failure {
+            cause: session.cause_of(None),
+            ..Failure::bug(format!("the handler panicked: {text}"))
+        })
+    };
+    Err(match ended {
+        Ok(Ok(answer)) => return Ok(answer),
+        Ok(Err(error)) => catch_unwind(AssertUnwindSafe(|| classify(error, session, messages)))
+            .unwrap_or_else(|panic| panicked(panic_text(&*panic))),
+        Err(Interrupted::Panicked(text)) => panicked(text),
+        Err(Interrupted::TimedOut) => Unhandled::TimedOut,
+        Err(Interrupted::CutOff) => Unhandled::CutOff,
+    })
+}
+
+fn classify<Db: InboxDatabase>(
+    error: CallError,
+    session: &Session<Db>,
+    messages: usize,
+) -> Unhandled {
+    Unhandled::Failed(match error {
+        CallError::DecodeSome(positions)
+            if messages > 1 && positions.iter().any(|at| *at < messages) =>
+        {
+            return Unhandled::SomeUndecodable(positions);
+        }
+        CallError::Decode(error) => return Unhandled::Undecodable(FailureText::of_error(&error)),
+        CallError::Handler(error) => {
+            let kind = if error.is_rejected() {
+                FailureKind::Rejected
+            } else {
+                FailureKind::Handler(error.delay())
+            };
+            Failure {
+                cause: session.cause_of(Some(&error)),
+                ..Failure::new(kind, error.inner())
+            }
+        }
+        other => Failure::new(FailureKind::Configuration, &other),
+    })
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> String {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    literal.or(formatted).unwrap_or("without a text").to_owned()
+}

@@ -1,0 +1,290 @@
+//! A database session that is reused from one pass to the next.
+//!
+//! A stage takes the session out, and returns it only in a known state. Every other exit, such as `?` or a panic, drops
+//! it. That closes the connection, and the server rolls back.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::__private::ErrorClass;
+
+use super::context::Context;
+use super::group::ClaimResults;
+use super::outcome::Retry;
+use super::report::{infrastructure, statement};
+use crate::backoff;
+use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::db::{Claim, Claimed, Claims, FailureText, InboxDatabase, Session};
+
+/// The time limit for cleaning up or releasing a session.
+const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
+
+/// The maximum time for which `ack_after_flush` defers a flush.
+const MAX_FLUSH_DELAY: Duration = Duration::from_millis(50);
+
+pub(crate) struct Connection<'cx, Db: InboxDatabase> {
+    pub(crate) cx: &'cx Context<Db>,
+    /// `Some` only between transactions.
+    session: Option<Session<Db>>,
+    /// When the session returns to the pool, even if it is busy.
+    release_at: Option<Instant>,
+    waits_for_database: bool,
+    /// The open transaction of the next group, if it began in the round trip that ended the previous one.
+    pub(super) claimed_ahead: Option<(Session<Db>, ClaimResults)>,
+    /// Since when this session has made or seen a commit that may not be durable.
+    unflushed_since: Option<Instant>,
+    has_lost_commits: bool,
+    /// The number of handlers that the shutdown has dropped.
+    pub(crate) cut_off: usize,
+}
+
+impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
+    /// Creates a connection that waits out an outage until the shutdown. The session is opened on first use.
+    pub(crate) const fn new(cx: &'cx Context<Db>) -> Self {
+        Self {
+            cx,
+            session: None,
+            release_at: None,
+            waits_for_database: true,
+            claimed_ahead: None,
+            unflushed_since: None,
+            has_lost_commits: false,
+            cut_off: 0,
+        }
+    }
+
+    /// Makes passes end with a retry when the database is unavailable, instead of waiting for it.
+    pub(crate) const fn without_waiting(mut self) -> Self {
+        self.waits_for_database = false;
+        self
+    }
+
+    /// Returns how much longer the session may be kept.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.release_at.map_or(Duration::MAX, |at| {
+            at.saturating_duration_since(Instant::now())
+        })
+    }
+
+    /// Takes the session, or opens one.
+    pub(crate) async fn session(&mut self) -> Result<Session<Db>, Retry> {
+        if let Some(session) = self.session.take() {
+            return Ok(session);
+        }
+        let cx = self.cx;
+        let mut failures = 0_u32;
+        loop {
+            let opened = cx.unless_stopped(self.try_session()).await;
+            let opened = opened.ok_or(Retry::Requeue)?;
+            if opened.is_ok() || !self.waits_for_database {
+                return opened;
+            }
+            failures = failures.saturating_add(1);
+            cx.pause(backoff::reconnect(failures)).await;
+        }
+    }
+
+    /// Like [`session`](Self::session), but tries once even after the shutdown has begun.
+    pub(super) async fn session_despite_shutdown(&mut self) -> Result<Session<Db>, Retry> {
+        match self.try_session().await {
+            Err(_) if self.waits_for_database => self.session().await,
+            session => session,
+        }
+    }
+
+    /// Takes the session, or tries once to open one.
+    pub(super) async fn try_session(&mut self) -> Result<Session<Db>, Retry> {
+        if let Some(session) = self.session.take() {
+            return Ok(session);
+        }
+        self.note_session_lost();
+        let what = "taking a connection from the pool";
+        let opened = Box::pin(self.cx.open_session()).await;
+        self.release_at = release_at(&self.cx.pool);
+        let database = self.cx.monitor.database();
+        match &opened {
+            Ok(_) => database.record_up(),
+            Err(error) => database.record_down(error),
+        }
+        opened.map_err(|error| infrastructure(what, &error))
+    }
+
+    /// Takes back a session that has no open transaction.
+    pub(super) fn keep(&mut self, session: Session<Db>) {
+        self.session = (!session.is_spent()).then_some(session);
+    }
+
+    /// Takes back a session whose transaction has ended, and which may already hold the claims of the next group.
+    pub(super) fn keep_with(&mut self, session: Session<Db>, next: Option<ClaimResults>) {
+        match next {
+            Some(results) => self.claimed_ahead = Some((session, results)),
+            None => self.keep(session),
+        }
+    }
+
+    /// Returns `true` if the next transaction may begin as soon as the current one ends.
+    pub(super) fn may_claim_ahead(&self) -> bool {
+        // Others are waiting for a pooler's session, and for the lock of a database with one writer.
+        let is_shared = self.cx.settings.behind_pooler || Db::MAX_CONCURRENCY == Some(1);
+        !is_shared && !self.time_left().is_zero() && !self.cx.stop.is_cancelled()
+    }
+
+    /// Returns how much longer a round trip may take if it also makes these claims.
+    pub(super) fn claim_time(&self, claims: Option<&Claims<'_>>) -> Duration {
+        claims.map_or(Duration::ZERO, |_| self.cx.settings.claim_timeout)
+    }
+
+    pub(crate) const fn has_claimed_ahead(&self) -> bool {
+        self.claimed_ahead.is_some()
+    }
+
+    /// Begins a transaction without claims.
+    pub(super) async fn open_transaction(&mut self) -> Result<Session<Db>, Retry> {
+        let mut session = self.session().await?;
+        statement("BEGIN", session.begin(&self.cx.begin)).await?;
+        Ok(session)
+    }
+
+    /// Begins a transaction with its claims.
+    pub(super) async fn begin(
+        &mut self,
+        begin: &Arc<str>,
+        claims: &[Claim<'_>],
+    ) -> Result<(Session<Db>, Vec<Claimed>), Retry> {
+        let mut session = self.session().await?;
+        let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
+        let results = limited(limit, "the claim", session.claim(&Claims { begin, claims })).await;
+        self.check_claims(session, results).await
+    }
+
+    /// Classifies a failed claim. The cause is a copy in flight elsewhere or the database, never the message.
+    pub(super) async fn check_claims(
+        &mut self,
+        session: Session<Db>,
+        results: ClaimResults,
+    ) -> Result<(Session<Db>, Vec<Claimed>), Retry> {
+        let error = match results {
+            Ok(results) => return Ok((session, results)),
+            Err(error) => error,
+        };
+        let text = FailureText::of_error(&error);
+        Err(match Db::classify(&error) {
+            ErrorClass::Transient => {
+                tracing::debug!(
+                    error = text.as_str(),
+                    "a copy of the message is in work elsewhere"
+                );
+                self.roll_back(session).await;
+                Retry::InProgressElsewhere
+            }
+            ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
+            _ => {
+                let what =
+                    "the claim failed: the schema, the privileges or the session are at fault";
+                self.cx.monitor.report_fault(what, text.as_str());
+                Retry::Infrastructure(Some(backoff::misconfigured(1)))
+            }
+        })
+    }
+
+    /// Rolls back. If that fails, the session is closed, which has the same effect.
+    pub(crate) async fn roll_back(&mut self, mut session: Session<Db>) {
+        if limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back())
+            .await
+            .is_ok()
+        {
+            self.keep(session);
+        }
+    }
+
+    /// Commits a transaction in which no handler ran.
+    pub(crate) async fn commit(&mut self, mut session: Session<Db>) -> Result<(), Retry> {
+        let limit = self.cx.settings.commit_timeout;
+        if let Err(error) = limited(limit, "COMMIT", session.commit()).await {
+            let retry = infrastructure("COMMIT", &error);
+            let is_known = Db::is_known_rollback(&error);
+            return Err(if is_known {
+                retry
+            } else {
+                Retry::UnknownCommit
+            });
+        }
+        self.keep(session);
+        Ok(())
+    }
+
+    /// Cleans up an idle session, so that the next message does not have to wait for that.
+    pub(crate) async fn clean_up(&mut self) {
+        if let Some(mut session) = self.session.take()
+            && limited(CLEAN_UP_LIMIT, "the clean-up", session.clean_up())
+                .await
+                .is_ok()
+        {
+            self.keep(session);
+        }
+    }
+
+    /// Flushes, and returns the session to the pool.
+    pub(crate) async fn release(&mut self) {
+        self.flush().await;
+        if let Some(session) = self.session.take() {
+            let _ = tokio::time::timeout(CLEAN_UP_LIMIT, session.release()).await;
+        }
+    }
+}
+
+/// Durability. With `ack_after_flush`, a commit need not wait for the disk, because the next commit that does wait makes
+/// it durable. That holds only within one session: a new one may reach a server that recovered without those commits.
+impl<Db: InboxDatabase> Connection<'_, Db> {
+    /// Returns `true` if every outcome since the last [lost commit](Self::take_lost_commits) is durable.
+    pub(crate) const fn is_durable(&self) -> bool {
+        self.unflushed_since.is_none()
+    }
+
+    /// Returns `true`, once, if a session was lost before its flush. Outcomes that were not durable then are invalid.
+    pub(crate) fn take_lost_commits(&mut self) -> bool {
+        std::mem::take(&mut self.has_lost_commits)
+    }
+
+    /// Makes all outcomes durable. Returns `false` if that failed.
+    pub(crate) async fn flush(&mut self) -> bool {
+        if self.is_durable() {
+            return true;
+        }
+        if let Some(mut session) = self.session.take() {
+            let limit = self.cx.settings.commit_timeout;
+            match limited(limit, "the flush", session.flush()).await {
+                Ok(()) => {
+                    self.keep(session);
+                    self.note_flushed();
+                    return true;
+                }
+                Err(error) => _ = infrastructure("the flush", &error),
+            }
+        }
+        self.note_session_lost();
+        false
+    }
+
+    pub(super) fn may_defer_flush(&self) -> bool {
+        self.cx.settings.ack_after_flush
+            && self
+                .unflushed_since
+                .is_none_or(|since| since.elapsed() < MAX_FLUSH_DELAY)
+    }
+
+    /// Notes that the session has made or seen a commit that may not be durable.
+    pub(super) fn note_unflushed(&mut self) {
+        if self.cx.settings.ack_after_flush {
+            self.unflushed_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) const fn note_flushed(&mut self) {
+        self.unflushed_since = None;
+    }
+
+    fn note_session_lost(&mut self) {
+        self.has_lost_commits |= self.unflushed_since.take().is_some();
+    }
+}

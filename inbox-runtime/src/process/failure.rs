@@ -1,0 +1,100 @@
+//! Why a transaction did not come to its regular end: what a stage hands to `recover`.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::HandlerSpec;
+
+use super::outcome::Retry;
+use crate::db::{FailureText, InboxDatabase, Session};
+
+pub(super) enum Abort<Db: InboxDatabase> {
+    /// Rolled back, and nothing is left to do but to try again.
+    Retry(Retry),
+    /// Handlers ran, and the transaction was rolled back or its session closed.
+    Failed(Failure),
+    /// COMMIT got no answer.
+    UnknownCommit(sqlx::Error),
+    /// A single message won its claim, which this session still holds, but must not run.
+    Blocked(Blocked, Box<Session<Db>>),
+    /// A single message has another payload than the one that was processed under its id.
+    Collision,
+}
+
+impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
+    fn from(retry: Retry) -> Self {
+        Self::Retry(retry)
+    }
+}
+
+/// What keeps a message from its handler.
+pub(super) enum Blocked {
+    /// Its id has an open dead letter.
+    DeadLetter,
+    /// A copy of it is parked.
+    Parked,
+    /// It has used up its attempts.
+    Exhausted,
+    Undecodable(FailureText),
+}
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) kind: FailureKind,
+    pub(super) text: FailureText,
+    /// The class of the database error behind it.
+    pub(super) cause: Option<ErrorClass>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    /// The handler's, with the delay that it asked for.
+    Handler(Option<Duration>),
+    /// The handler's, of a kind that a repeat does not mend: a panic, a misuse of the transaction.
+    Bug,
+    /// The handler says that the message can never succeed.
+    Rejected,
+    /// A handler's argument cannot be provided.
+    Configuration,
+    /// A statement of ours failed.
+    Infrastructure,
+}
+
+impl Failure {
+    pub(super) fn new(kind: FailureKind, error: &(dyn std::error::Error + 'static)) -> Self {
+        Self {
+            kind,
+            text: FailureText::of_error(error),
+            cause: None,
+        }
+    }
+
+    pub(super) fn bug(text: impl fmt::Display) -> Self {
+        Self {
+            kind: FailureKind::Bug,
+            ..Self::of_handler(text)
+        }
+    }
+
+    pub(super) fn too_slow(spec: &HandlerSpec) -> Self {
+        Self::of_handler(format!(
+            "the handler did not finish within {:?}",
+            spec.timeout
+        ))
+    }
+
+    /// Whether the session must be closed. A panic may be the driver's, over a column that is no longer where it was.
+    pub(super) fn spoils_session(&self) -> bool {
+        matches!(self.kind, FailureKind::Bug)
+            || self.cause.is_some_and(ErrorClass::spoils_connection)
+    }
+
+    pub(super) fn of_handler(text: impl fmt::Display) -> Self {
+        Self {
+            kind: FailureKind::Handler(None),
+            text: FailureText::new(text),
+            cause: None,
+        }
+    }
+}

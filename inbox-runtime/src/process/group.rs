@@ -1,0 +1,329 @@
+//! A group is the messages of one handler that share a transaction.
+//!
+//! A failure is only ever attributed to a message that is alone in its group. The members of a larger group that fails are
+//! returned to the caller, to run again in smaller groups.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::{Envelope, Incoming, MessageId};
+use smallvec::SmallVec;
+
+use super::connection::Connection;
+use super::context::Context;
+use super::exclusive::Permit;
+use super::failure::Blocked;
+use super::handler::Registered;
+use super::message::{LeasedRow, Message};
+use super::outcome::{Finished, Outcome, Retry};
+use crate::db::{Claim, Claimed, Claims, Counted, InboxDatabase, Kept};
+use crate::observe::Step;
+
+/// One outcome for each member of a group.
+pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
+
+/// The results of a group's claims, in the order of the claims.
+pub(super) type ClaimResults = Result<Vec<Claimed>, sqlx::Error>;
+
+pub(crate) struct Group<'a, Db: InboxDatabase> {
+    pub(super) handler: &'a Registered<Db>,
+    /// At least one, in order of arrival.
+    pub(super) members: SmallVec<[Member<'a>; 1]>,
+    /// Whether none of the messages has been tried before.
+    pub(super) is_fresh: bool,
+    pub(super) permit: Option<Permit>,
+    pub(super) started_at: Instant,
+}
+
+pub(super) struct Member<'a> {
+    pub(super) message: Message<'a>,
+    pub(super) id: &'a MessageId,
+    pub(super) state: State,
+}
+
+pub(super) enum State {
+    Unclaimed,
+    /// The claim is in the open transaction.
+    Won(Won),
+    Duplicate,
+    /// The member no longer takes part in the transaction, and has an outcome of its own.
+    Left(Retry),
+}
+
+/// The data that the database returned with a successful claim.
+pub(super) struct Won {
+    pub(super) counted: Counted,
+    pub(super) kept: Option<Kept>,
+    /// Identifies the transaction after it has ended.
+    pub(super) mark: Option<String>,
+}
+
+/// Supplies the next group, so that the round trip that ends one transaction can also make the claims of the next.
+///
+/// The caller must pass that group to its next call of [`process`](super::process) on the same connection.
+pub(crate) trait Lookahead: Send {
+    /// Reserves the next group, if one is ready.
+    fn reserve(&mut self) -> Option<NextGroup<'_>>;
+
+    /// Releases the reserved group, if there is one.
+    fn cancel(&mut self);
+}
+
+pub(crate) struct NextGroup<'a> {
+    pub(crate) begin: &'a Arc<str>,
+    pub(crate) claims: SmallVec<[Claim<'a>; 1]>,
+    /// Whether the caller can wait for a later commit to make the current one durable.
+    pub(crate) may_defer_flush: bool,
+}
+
+impl NextGroup<'_> {
+    pub(super) fn as_claims(&self) -> Claims<'_> {
+        Claims {
+            begin: self.begin,
+            claims: &self.claims,
+        }
+    }
+}
+
+/// For a caller with a single group.
+pub(crate) struct NoLookahead;
+
+impl Lookahead for NoLookahead {
+    fn reserve(&mut self) -> Option<NextGroup<'_>> {
+        None
+    }
+
+    fn cancel(&mut self) {}
+}
+
+/// Builds the claims of a group from each message's id, envelope and leased row.
+///
+/// They are sorted by id, so that two transactions never deadlock on their claims.
+pub(crate) fn claims<'a, Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handler: &'a Registered<Db>,
+    messages: impl Iterator<Item = (&'a MessageId, &'a Envelope, Option<&'a LeasedRow>)>,
+) -> SmallVec<[Claim<'a>; 1]> {
+    let mut messages: SmallVec<[_; 4]> = messages.collect();
+    messages.sort_unstable_by_key(|(id, ..)| id.as_str());
+    let claim = |(id, envelope, row): (&'a MessageId, &'a Envelope, Option<&LeasedRow>)| {
+        cx.hook.reach(Step::BeforeClaim, id.as_str());
+        Claim::new(handler.key(id), envelope).leased(row.is_some_and(|row| row.consumer.is_some()))
+    };
+    messages.into_iter().map(claim).collect()
+}
+
+impl<'a> Member<'a> {
+    pub(super) const fn new(message: Message<'a>, id: &'a MessageId) -> Self {
+        Self {
+            message,
+            id,
+            state: State::Unclaimed,
+        }
+    }
+
+    pub(super) fn note_claim(&mut self, result: Claimed) {
+        self.state = match result {
+            Claimed::Won {
+                counted,
+                kept,
+                mark,
+            } => State::Won(Won {
+                counted,
+                kept,
+                mark,
+            }),
+            _ => State::Duplicate,
+        };
+    }
+
+    pub(super) fn leave(&mut self, retry: Retry) {
+        self.state = State::Left(retry);
+    }
+
+    pub(super) const fn won(&self) -> Option<&Won> {
+        match &self.state {
+            State::Won(won) => Some(won),
+            _ => None,
+        }
+    }
+
+    pub(super) const fn is_duplicate(&self) -> bool {
+        matches!(self.state, State::Duplicate)
+    }
+
+    /// Returns this member's outcome, given the outcome of its group.
+    pub(super) const fn outcome(&self, of_group: Outcome) -> Outcome {
+        match (&self.state, of_group) {
+            (State::Left(retry), _) => Err(*retry),
+            (State::Duplicate, Ok(Finished::Processed)) => Ok(Finished::Duplicate),
+            _ => of_group,
+        }
+    }
+
+    pub(super) fn counted(&self) -> Counted {
+        self.won().map(|won| won.counted).unwrap_or_default()
+    }
+
+    /// Returns the failures and crashes before this attempt.
+    pub(super) fn earlier(&self) -> Counted {
+        let counted = self.counted();
+        let own_start = self.message.history.has_open_start.into();
+        Counted::new(counted.attempts, counted.starts.saturating_sub(own_start))
+    }
+
+    /// Returns the message as its handler sees it.
+    pub(super) fn incoming<'s, Db: InboxDatabase>(
+        &'s self,
+        cx: &'s Context<Db>,
+        handler: &'s Registered<Db>,
+    ) -> Incoming<'s> {
+        // An expired lease costs no attempt, but the handler may have run under it.
+        let lost_leases = self.message.kept_row().map_or(0, |row| row.lost_leases);
+        Incoming::new(
+            self.message.envelope,
+            self.id,
+            &handler.consumer,
+            self.message.source,
+            self.earlier().all().max(lost_leases).saturating_add(1),
+            &cx.state,
+        )
+    }
+
+    /// Returns the open dead letter or parked copy that keeps this message from running.
+    pub(super) fn stored_copy(&self) -> Option<Blocked> {
+        match self.won()?.kept? {
+            Kept::Dead => Some(Blocked::DeadLetter),
+            // The parked row is this very delivery.
+            _ if self.message.stored_for().is_some() => None,
+            _ => Some(Blocked::Parked),
+        }
+    }
+
+    pub(super) fn span<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        handler: &Registered<Db>,
+    ) -> tracing::Span {
+        let span = tracing::info_span!(
+            "inbox.process",
+            "messaging.system" = self.message.system,
+            "messaging.message.id" = self.id.as_str(),
+            "messaging.consumer.group.name" = handler.consumer.as_str(),
+            source = self.message.source,
+        );
+        cx.traces.continued(&self.message.envelope.headers, span)
+    }
+}
+
+impl<'a, Db: InboxDatabase> Group<'a, Db> {
+    /// Groups one or more messages with distinct ids. Requests, probes and redeliveries must be alone.
+    ///
+    /// Without a `permit`, the claim stage acquires one.
+    pub(crate) fn new(
+        handler: &'a Registered<Db>,
+        messages: impl Iterator<Item = (Message<'a>, &'a MessageId)>,
+        is_fresh: bool,
+        permit: Option<Permit>,
+    ) -> Self {
+        Self {
+            handler,
+            members: messages.map(|(it, id)| Member::new(it, id)).collect(),
+            is_fresh,
+            permit,
+            started_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn is_single(&self) -> bool {
+        self.members.len() == 1
+    }
+
+    /// Returns the first member, with the handler.
+    pub(super) fn first(&mut self) -> (&'a Registered<Db>, &mut Member<'a>) {
+        (self.handler, &mut self.members[0])
+    }
+
+    /// Returns the members whose claims are in the transaction.
+    pub(super) fn claimed(&self) -> impl Iterator<Item = &Member<'a>> {
+        self.members.iter().filter(|member| member.won().is_some())
+    }
+
+    /// Returns the rows of the claimed members that are stored messages.
+    pub(super) fn kept_rows(&self) -> impl Iterator<Item = &LeasedRow> {
+        self.claimed()
+            .filter_map(|member| member.message.kept_row())
+    }
+
+    pub(super) fn has_no_claim(&self) -> bool {
+        self.claimed().next().is_none()
+    }
+
+    pub(super) fn claims(&self, cx: &Context<Db>) -> SmallVec<[Claim<'a>; 1]> {
+        let members = self.members.iter();
+        let messages = members.map(|it| (it.id, it.message.envelope, it.message.row));
+        claims(cx, self.handler, messages)
+    }
+
+    /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].
+    pub(super) fn note_claims(&mut self, results: Vec<Claimed>) {
+        let mut members: SmallVec<[_; 4]> = self.members.iter_mut().collect();
+        members.sort_unstable_by_key(|member| member.id.as_str());
+        for (member, result) in members.into_iter().zip(results) {
+            member.note_claim(result);
+        }
+    }
+
+    /// Calls the test hook for each claimed member.
+    pub(super) fn reach(&self, cx: &Context<Db>, step: Step) {
+        for member in self.claimed() {
+            cx.hook.reach(step, member.id.as_str());
+        }
+    }
+
+    /// Returns the span of a single message. In a larger group, a message has a span only while its handler runs.
+    pub(super) fn span(&self, cx: &Context<Db>) -> tracing::Span {
+        match self.members.as_slice() {
+            [single] => single.span(cx, self.handler),
+            _ => tracing::Span::none(),
+        }
+    }
+
+    /// Reserves the next group, unless this one still needs the session or has members that must not be overtaken.
+    pub(super) fn reserve_next<'l>(
+        &self,
+        conn: &Connection<'_, Db>,
+        lookahead: &'l mut dyn Lookahead,
+    ) -> Option<NextGroup<'l>> {
+        let has_left = |member: &Member<'_>| matches!(member.state, State::Left(_));
+        let ends_here = self.is_fresh && !self.members.iter().any(has_left);
+        if ends_here && conn.may_claim_ahead() {
+            lookahead.reserve()
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn finish(&mut self, outcome: Outcome) -> Outcomes {
+        let (handler, started_at) = (self.handler, self.started_at);
+        if self.is_fresh && outcome.is_ok() {
+            let sharing = &handler.sharing;
+            sharing.note_success(self.members.len(), started_at.elapsed());
+        }
+        let finish = |member: &mut Member<'_>| {
+            let outcome = member.outcome(outcome);
+            match outcome {
+                Ok(Finished::Processed) => {
+                    let published_at = member.message.envelope.published_at;
+                    let meters = &handler.counters.meters;
+                    meters.note_processed(started_at, published_at);
+                }
+                Ok(_) | Err(Retry::Refused) => {}
+                // A response is only valid if its transaction committed.
+                Err(_) => member.message.history.reply = None,
+            }
+            outcome
+        };
+        self.members.iter_mut().map(finish).collect()
+    }
+}

@@ -1,0 +1,70 @@
+//! A registered handler, with the values that were prepared for it at startup.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, MessageId};
+
+use super::attempts::Attempts;
+use super::sharing::Sharing;
+use crate::db::{ClaimKey, InboxDatabase};
+use crate::observe::Counters;
+use crate::settings::{RetryPolicy, SubscriptionCounter};
+
+pub(crate) struct Registered<Db: InboxDatabase> {
+    pub(crate) consumer: ConsumerName,
+    pub(crate) spec: HandlerSpec,
+    pub(crate) function: Box<dyn HandlerOn<Db>>,
+    /// The SQL that begins its transactions.
+    pub(crate) begin: Arc<str>,
+    /// The same with a short claim timeout, for when a client or all other workers are waiting.
+    pub(crate) begin_impatient: Arc<str>,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) attempts: Attempts,
+    pub(crate) sharing: Sharing,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) subscriptions: Vec<SubscriptionCounter>,
+}
+
+impl<Db: InboxDatabase> Registered<Db> {
+    pub(super) fn key<'a>(&'a self, id: &'a MessageId) -> ClaimKey<'a> {
+        ClaimKey {
+            consumer: self.consumer.as_str(),
+            message_id: id.as_str(),
+        }
+    }
+
+    /// Counts a delivery for the subscription that it matches.
+    pub(crate) fn count_delivery(&self, source: &str, type_name: Option<&str>) {
+        let mut counters = self.subscriptions.iter();
+        if let Some(counter) = counters.find(|one| one.subscription.matches(source, type_name)) {
+            counter.deliveries.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+/// Finds the handler of a row that belongs to `consumer`.
+///
+/// The source only decides among several handlers, because it may have been renamed or removed since the row was written.
+pub(crate) fn handler_of_row<'h, H>(
+    handlers: &'h [H],
+    spec_of: fn(&H) -> &HandlerSpec,
+    consumer: &str,
+    source: &str,
+    type_name: Option<&str>,
+) -> Option<&'h H> {
+    handlers
+        .iter()
+        .filter(|it| spec_of(it).consumer == consumer && takes_type(spec_of(it), type_name))
+        .max_by_key(|it| listens_to(spec_of(it), source))
+}
+
+/// Returns `true` if a handler takes messages from this source.
+pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
+    spec.from.is_empty() || spec.from.contains(&source)
+}
+
+/// Returns `true` if a handler takes messages of this type.
+pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
+    spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))
+}

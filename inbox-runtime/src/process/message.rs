@@ -1,0 +1,188 @@
+//! The input of a pass: one consumer's view of a message.
+
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use inbox_core::{Envelope, HandlerSpec, MessageId, Reply};
+
+use super::outcome::{Finished, Outcome, Retry};
+use crate::backoff::{self, LASTING};
+use crate::db::{Aggregate, Lease};
+use crate::observe::{Counters, Event};
+
+pub(crate) struct Message<'a> {
+    pub(crate) envelope: &'a Envelope,
+    pub(crate) source: &'a str,
+    /// The value of `messaging.system` in traces.
+    pub(crate) system: &'static str,
+    /// `None` if no handler takes the message.
+    pub(crate) spec: Option<&'a HandlerSpec>,
+    pub(crate) counters: &'a Counters,
+    /// `None` unless the message was leased from the database.
+    pub(crate) row: Option<&'a LeasedRow>,
+    /// Whether dead-lettering this row blocks the rows behind it.
+    pub(crate) blocks_ordering_key: bool,
+    /// Whether an earlier attempt may have started, and may have killed its process.
+    pub(crate) is_redelivered: bool,
+    pub(crate) earlier_deliveries: u32,
+    /// The sender waits for the handler's response and acts on it, so only a success may be recorded.
+    pub(crate) is_request: bool,
+    /// The message tests whether its handler works. If it fails, no attempt is counted and no dead letter is written.
+    pub(crate) is_probe: bool,
+    pub(crate) revocation: &'a dyn Revocable,
+    pub(crate) history: &'a mut History,
+}
+
+/// Lets the caller withdraw a message whose handler has not started.
+pub(crate) trait Revocable: Sync {
+    fn is_revoked(&self) -> bool;
+}
+
+impl Message<'_> {
+    /// Returns the consumer that the leased row belongs to.
+    pub(super) fn stored_for(&self) -> Option<&str> {
+        self.row?.consumer.as_deref()
+    }
+
+    /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
+    pub(super) fn kept_row(&self) -> Option<&LeasedRow> {
+        self.row.filter(|row| row.is_kept)
+    }
+
+    /// Returns how long the message waited in the database after its last try.
+    pub(super) fn waited(&self) -> Option<Duration> {
+        self.row?.waited
+    }
+
+    /// Estimates which uncounted try this is. Such tries are not recorded, so a parked message is assumed to have had several.
+    pub(super) fn uncounted_try(&self) -> u32 {
+        let before = self.waited().map_or(self.earlier_deliveries, |_| LASTING);
+        before
+            .saturating_add(self.history.uncounted_tries)
+            .saturating_add(1)
+    }
+
+    /// Leaves the message with its sender. Nothing is written.
+    pub(crate) fn refuse(&mut self, reply: Reply) -> Retry {
+        self.history.reply = Some(Box::new(reply));
+        Retry::Refused
+    }
+
+    /// Counts and logs the outcome of a pass.
+    pub(crate) fn report(&self, id: Option<&MessageId>, outcome: Outcome) {
+        let (name, event) = match outcome {
+            Ok(Finished::Processed) => ("processed", Some(Event::Processed)),
+            Ok(Finished::Duplicate) => ("duplicate", Some(Event::Duplicate)),
+            Ok(Finished::DeadLetter(_)) => ("dead_letter", Some(Event::DeadLetter)),
+            Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
+            Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
+            // A failure is counted when it is written, because the message may then be parked or dead-lettered.
+            Err(Retry::Failed { .. }) => ("retry", None),
+            Err(Retry::ProbeFailed { .. }) => ("probe_failed", None),
+            Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
+            Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
+            Err(Retry::Refused) => ("refused", None),
+            Err(Retry::Infrastructure(_) | Retry::LostConnection | Retry::Postponed { .. }) => {
+                ("undecided", Some(Event::Infrastructure))
+            }
+            Err(Retry::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
+            Err(Retry::CutOff | Retry::Requeue | Retry::Regroup(_)) => return,
+        };
+        if let Some(event) = event {
+            self.counters.count(event);
+        }
+        tracing::debug!(
+            consumer = self.spec.map(|spec| spec.consumer),
+            message_id = id.map_or("", MessageId::as_str),
+            source = self.source,
+            outcome = name,
+            why = outcome.err().map(tracing::field::debug),
+            "{}",
+            if outcome.is_ok() {
+                "done"
+            } else {
+                "to be tried again"
+            }
+        );
+    }
+}
+
+/// The state that the caller keeps between the passes of one message.
+#[derive(Default)]
+pub(crate) struct History {
+    /// When the message first failed, if known.
+    pub(crate) failing_since: Option<Instant>,
+    /// The number of conflicts since the last counted failure.
+    pub(super) conflicts: u32,
+    /// The number of tries that failed through no fault of the message.
+    pub(crate) uncounted_tries: u32,
+    /// Whether the database is known to hold counts for the message.
+    pub(super) has_counts: bool,
+    /// Whether the database holds a counted start that has not been ended.
+    pub(super) has_open_start: bool,
+    /// The mark of a failed transaction that the handler may have committed itself.
+    pub(super) in_doubt: Option<String>,
+    /// The reply of the last pass, for a sender that waits.
+    pub(crate) reply: Option<Box<Reply>>,
+}
+
+impl History {
+    /// Returns `true` if something still has to be written that only this process knows.
+    pub(crate) const fn has_unwritten_state(&self) -> bool {
+        self.has_open_start || self.in_doubt.is_some()
+    }
+
+    /// Notes a try that did not finish, and returns the delay before the next one.
+    pub(crate) fn next_delay(&mut self, why: Retry) -> Duration {
+        match why {
+            Retry::Failed { delay, .. } => {
+                self.conflicts = 0;
+                delay
+            }
+            Retry::Conflict => {
+                self.conflicts += 1;
+                backoff::conflict(self.conflicts)
+            }
+            _ => {
+                self.uncounted_tries = self.uncounted_tries.saturating_add(1);
+                match why {
+                    Retry::Infrastructure(Some(delay)) | Retry::Postponed { delay, .. } => delay,
+                    _ => backoff::temporary(self.uncounted_tries),
+                }
+            }
+        }
+    }
+}
+
+/// The row of a message that was leased from the database.
+pub(crate) struct LeasedRow {
+    /// `None` if the message is routed by its type.
+    pub(crate) consumer: Option<String>,
+    /// For a row without `consumer`: the only consumer that gets it, identifying it like a broker delivery.
+    pub(crate) only_for: Option<String>,
+    /// The id that `consumer` claims, even if its id rule has changed since.
+    pub(crate) id: Option<MessageId>,
+    pub(crate) lease: Lease,
+    /// Whether the row stays when the message is finished, as in stored mode. A parked row is deleted.
+    pub(crate) is_kept: bool,
+    /// Whether the row was parked before the message had a handler or an id.
+    pub(crate) is_unidentified: bool,
+    /// Whether the handler's transaction has marked the row as done.
+    pub(crate) is_done: AtomicBool,
+    /// The ordering key whose first unfinished row this is.
+    pub(crate) aggregate: Option<Aggregate>,
+    pub(crate) lost_leases: u32,
+    /// The time since the message was stored on receipt.
+    pub(crate) age: Option<Duration>,
+    /// The time since the message was last parked, released or replayed.
+    pub(crate) waited: Option<Duration>,
+    /// The reason why the row cannot be read as a message.
+    pub(crate) unreadable: Option<String>,
+}
+
+impl LeasedRow {
+    /// Returns the only consumer that gets the message, if there is one.
+    pub(crate) fn addressee(&self) -> Option<&str> {
+        self.consumer.as_deref().or(self.only_for.as_deref())
+    }
+}

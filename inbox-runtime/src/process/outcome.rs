@@ -1,0 +1,57 @@
+//! The result of one pass, for one message and one consumer.
+
+use std::time::Duration;
+
+use crate::db::DeadLetterReason;
+
+/// A message is either finished or must be tried again. There is no third case, so none is lost.
+pub(crate) type Outcome = Result<Finished, Retry>;
+
+/// The database has taken responsibility for the message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finished {
+    Processed,
+    Duplicate,
+    DeadLetter(DeadLetterReason),
+    /// The message waits in the database for its next attempt.
+    Parked,
+    /// The message waits in the database for its stored handler.
+    Stored,
+}
+
+/// The reason why a message must be tried again. Only `Failed` costs an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// The handler failed. `is_requested` is `true` if it chose the delay itself.
+    Failed { delay: Duration, is_requested: bool },
+    /// The message was a [probe](super::Message::is_probe), and it failed.
+    ProbeFailed { retry_after: Option<Duration> },
+    /// The transaction conflicted with another one.
+    Conflict,
+    /// The connection failed under the handler.
+    LostConnection,
+    /// A lasting fault affects this message but perhaps not others, so it should make room for them.
+    Postponed {
+        delay: Duration,
+        is_schema_fault: bool,
+    },
+    /// Another process is handling a copy, or has taken over the lease.
+    InProgressElsewhere,
+    /// The database or the configuration failed. Without a delay, the usual backoff applies.
+    Infrastructure(Option<Duration>),
+    /// COMMIT got no response. The next claim shows whether it succeeded.
+    UnknownCommit,
+    /// The sender gets a reply that explains the refusal, and decides whether to try again.
+    Refused,
+    /// The shutdown dropped the handler.
+    CutOff,
+    /// The message did not run, and can run immediately.
+    Requeue,
+    /// The message can run immediately, in a group of at most this size.
+    Regroup(usize),
+}
+
+impl Retry {
+    /// Immediately, in a transaction of its own.
+    pub(crate) const ALONE: Self = Self::Regroup(1);
+}

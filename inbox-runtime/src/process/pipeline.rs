@@ -1,0 +1,77 @@
+//! The stages that every message passes: claim, handle, fence, commit.
+//!
+//! Messages pass them in groups, with one transaction per group. A single message is a group of one. If the process dies
+//! at any await, the transaction is committed or rolled back as a whole, and the claim of the redelivery shows which.
+
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt as _;
+use tracing::Instrument as _;
+
+use super::connection::Connection;
+use super::failure::Abort;
+use super::group::{Group, Lookahead, Outcomes};
+use super::outcome::{Finished, Retry};
+use super::recover::{recover, resume};
+use super::stages::{claim, claim_after_steps, commit, fence, handle, skip, starts};
+use super::steps::run_steps;
+use crate::backoff;
+use crate::db::InboxDatabase;
+
+/// Runs one transaction. This is the only way for a message to become "processed".
+async fn transact<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    lookahead: &mut dyn Lookahead,
+) -> Result<Finished, Abort<Db>> {
+    let (mut session, mut suspended) = (claim(conn, group).await?, None);
+    // External calls must not hold a transaction, so that claim is rolled back and made again after them.
+    if group.handler.spec.has_steps && !group.has_no_claim() {
+        suspended = Some(Box::pin(run_steps(conn, group, session)).await?);
+        session = Box::pin(claim_after_steps(conn, group)).await?;
+    }
+    if group.has_no_claim() {
+        return skip(conn, group, session, lookahead).await;
+    }
+    let session = handle(conn, group, session, suspended).await?;
+    let fence = fence(group, &session);
+    commit(conn, group, session, fence, lookahead).await
+}
+
+/// Makes one pass over a group, and returns an outcome for each message, in order.
+///
+/// Not cancel safe, because BEGIN and COMMIT must not be interrupted. Callers run it in a task that is never aborted.
+pub(crate) async fn process<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    mut group: Group<'_, Db>,
+    lookahead: &mut dyn Lookahead,
+) -> Outcomes {
+    let span = group.span(conn.cx);
+    let pass = async {
+        let outcome = match resume(conn, &mut group).await {
+            Some(outcome) => outcome,
+            None => match transact(conn, &mut group, lookahead).await {
+                Ok(finished) => Ok(finished),
+                Err(abort) => {
+                    // Recovery can take long, and other workers could run the next group meanwhile.
+                    conn.claimed_ahead = None;
+                    lookahead.cancel();
+                    Box::pin(recover(conn, &mut group, abort)).await
+                }
+            },
+        };
+        starts::end(conn, &mut group, outcome).await;
+        outcome
+    };
+    // A bug in the inbox must not lose the caller's deliveries. A handler's panic is caught in `handle`.
+    let outcome = AssertUnwindSafe(pass.instrument(span)).catch_unwind().await;
+    let outcome = outcome.unwrap_or_else(|_| {
+        tracing::error!("the delivery path panicked; the messages are tried again");
+        conn.claimed_ahead = None;
+        lookahead.cancel();
+        let tries = group.members[0].message.history.uncounted_tries;
+        let delay = backoff::misconfigured(tries.saturating_add(1));
+        Err(Retry::Infrastructure(Some(delay)))
+    });
+    group.finish(outcome)
+}

@@ -1,0 +1,191 @@
+//! Handles a transaction in which handlers ran and which was rolled back.
+
+use std::time::Duration;
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::Reply;
+
+use super::policy::{Action, Facts, Fault, decide};
+use super::{attempt, dead_letter, in_doubt};
+use crate::backoff;
+use crate::db::{DeadLetterReason, FoundClaim, InboxDatabase};
+use crate::observe::{Event, Monitor};
+use crate::process::connection::Connection;
+use crate::process::failure::Failure;
+use crate::process::group::{Group, Member};
+use crate::process::handler::Registered;
+use crate::process::message::Message;
+use crate::process::outcome::{Outcome, Retry};
+use crate::wording::place;
+
+/// The delay when an argument of the handler cannot be provided.
+const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
+
+/// The maximum delay after a lasting fault. It is short enough for the alert to stay active.
+const MAX_POSTPONEMENT: Duration = Duration::from_secs(50);
+
+pub(super) async fn failed<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    failure: &Failure,
+) -> Outcome {
+    tracing::debug!(failure = failure.text.as_str(), "rolled back");
+    in_doubt::raise(group);
+    let session = match conn.try_session().await {
+        Err(_) if !group.is_single() => conn.session().await?,
+        // A single message gets one try, so that a failure during an outage is not counted.
+        session => session?,
+    };
+    match in_doubt::resolve(conn, group, session).await? {
+        FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure.text).await),
+        _ if !group.is_single() => Err(split(group, failure)),
+        // A copy was processed meanwhile, so the next claim finds a duplicate.
+        FoundClaim::Foreign => Err(Retry::ALONE),
+        _ => {
+            let (handler, member) = group.first();
+            apply_policy(conn, handler, member, failure).await
+        }
+    }
+}
+
+/// Finds the failing message of a group by running a batch again in halves, and other messages one by one.
+fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
+    match failure.cause {
+        Some(ErrorClass::Transient) => group.handler.sharing.note_conflict(),
+        _ => group.handler.sharing.note_failure(),
+    }
+    match group.handler.spec.batch {
+        Some(_) => Retry::Regroup(group.members.len().div_ceil(2)),
+        None => Retry::ALONE,
+    }
+}
+
+async fn apply_policy<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    member: &mut Member<'_>,
+    failure: &Failure,
+) -> Outcome {
+    let (message, text, monitor) = (&mut member.message, failure.text.as_str(), &conn.cx.monitor);
+    let action = decide(Facts {
+        kind: failure.kind,
+        cause: failure.cause,
+        has_conflict_runs_left: message.history.conflicts + 1 < handler.retry.transient_runs,
+        uncounted_try: message.uncounted_try(),
+        is_request: message.is_request,
+        is_probe: message.is_probe,
+    });
+    match action {
+        Action::Retry(fault) => Err(retry(monitor, handler, message, fault, text)),
+        Action::Postpone(fault) => Err(postpone(monitor, handler, message, fault, text)),
+        Action::FailProbe { retry_after } => {
+            tracing::warn!(failure = text, "the probe failed; no attempt is counted");
+            Err(Retry::ProbeFailed { retry_after })
+        }
+        // This is the client's mistake, so it raises no alert.
+        Action::RejectRequest => Err(message.refuse(Reply::Rejected)),
+        Action::FailRequest { retry_after } => {
+            message.counters.count(Event::Failure);
+            tracing::warn!(
+                source = message.source,
+                failure = text,
+                "the handler failed"
+            );
+            Err(match retry_after {
+                Some(delay) => Retry::Failed {
+                    delay,
+                    is_requested: true,
+                },
+                None => message.refuse(Reply::Failed),
+            })
+        }
+        Action::Reject => {
+            let reason = DeadLetterReason::Rejected;
+            dead_letter::failed(conn, handler, member, reason, &failure.text).await
+        }
+        Action::CountAttempt {
+            retry_after,
+            is_permanent,
+        } => {
+            attempt::count(
+                conn,
+                handler,
+                member,
+                &failure.text,
+                retry_after,
+                is_permanent,
+            )
+            .await
+        }
+    }
+}
+
+fn retry<Db: InboxDatabase>(
+    monitor: &Monitor,
+    handler: &Registered<Db>,
+    message: &Message<'_>,
+    fault: Fault,
+    failure: &str,
+) -> Retry {
+    match fault {
+        Fault::Conflict => Retry::Conflict,
+        Fault::Connection => {
+            tracing::warn!(
+                failure,
+                "the handler's connection failed; nothing is counted against the message"
+            );
+            Retry::LostConnection
+        }
+        Fault::Schema => {
+            tracing::warn!(
+                failure,
+                "the schema may have changed; trying another connection"
+            );
+            Retry::Infrastructure(Some(backoff::temporary(message.uncounted_try())))
+        }
+        Fault::Configuration => {
+            let what = format!("an argument of `{}` cannot be provided", handler.spec.name);
+            monitor.report_fault(&what, failure);
+            Retry::Infrastructure(Some(MISCONFIGURED_DELAY))
+        }
+        Fault::OwnStatement | Fault::Outage => {
+            tracing::warn!(
+                error = failure,
+                "ending the transaction failed; the message is tried again"
+            );
+            Retry::Infrastructure(None)
+        }
+    }
+}
+
+fn postpone<Db: InboxDatabase>(
+    monitor: &Monitor,
+    handler: &Registered<Db>,
+    message: &Message<'_>,
+    fault: Fault,
+    failure: &str,
+) -> Retry {
+    // Uncounted tries are not recorded, so the delay of a parked message grows from its previous one.
+    let grown = backoff::grown(message.waited().unwrap_or_default()).min(MAX_POSTPONEMENT);
+    let mut delay = backoff::temporary(message.uncounted_try()).max(grown);
+    let handler_place = place(&handler.spec);
+    match fault {
+        Fault::Conflict => {
+            tracing::warn!(failure, "the handler keeps meeting conflicts");
+            delay = delay.max(handler.retry.after_failure(1));
+        }
+        Fault::Connection => monitor.report_fault(
+            &format!("a message keeps losing its connection in the handler {handler_place}"),
+            failure,
+        ),
+        Fault::Schema => monitor.report_fault(
+            &format!("the schema or the privileges do not fit the handler {handler_place}"),
+            failure,
+        ),
+        _ => tracing::warn!(failure, "the database was not available to the handler"),
+    }
+    Retry::Postponed {
+        delay,
+        is_schema_fault: fault == Fault::Schema,
+    }
+}

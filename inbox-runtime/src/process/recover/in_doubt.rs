@@ -1,0 +1,100 @@
+//! Resolves an in-doubt commit: our COMMIT got no response, or a handler that failed may have committed by itself.
+//!
+//! The claims of a transaction are committed together or not at all, so one stands for all.
+
+use inbox_core::Reply;
+
+use super::dead_letter;
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase, Session};
+use crate::process::connection::Connection;
+use crate::process::group::Group;
+use crate::process::outcome::{Finished, Outcome, Retry};
+use crate::process::report::statement;
+
+const READING: &str = "reading the claim";
+
+/// A claim that is there is the answer. None proves nothing: the COMMIT may still be on its way.
+pub(super) async fn unknown_commit<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    error: &sqlx::Error,
+) -> Outcome {
+    tracing::warn!(
+        error = FailureText::of_error(error).as_str(),
+        "the outcome of COMMIT is unknown; its claim will tell"
+    );
+    let unknown = Retry::UnknownCommit;
+    let mut session = conn.try_session().await.or(Err(unknown))?;
+    let member = group.claimed().next().ok_or(unknown)?;
+    let mark = member.won().and_then(|won| won.mark.as_deref());
+    // The server may hold a lost transaction for long. This waits for it no longer than a claim would.
+    let limit = STATEMENT_LIMIT.min(conn.cx.settings.claim_timeout);
+    let reading = session.find_claim(group.handler.key(member.id), mark);
+    let found = limited(limit, READING, reading).await.or(Err(unknown))?;
+    conn.keep(session);
+    match found {
+        FoundClaim::Ours => {
+            tracing::info!("the claim is there");
+            conn.note_unflushed();
+            Ok(Finished::Processed)
+        }
+        FoundClaim::Foreign => Err(Retry::ALONE),
+        _ => Err(unknown),
+    }
+}
+
+/// Marks the claimed members of a failed group. None of them is claimed again before the doubt is resolved: it would
+/// pass for a duplicate, with half of its work done or none.
+pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<'_, Db>) {
+    for member in &mut group.members {
+        member.message.history.in_doubt = member.won().and_then(|won| won.mark.clone());
+    }
+}
+
+/// Looks for the claims in doubt. The doubt remains only if they are `Ours`: a handler has committed them.
+pub(super) async fn resolve<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    mut session: Session<Db>,
+) -> Result<FoundClaim, Retry> {
+    let handler = group.handler;
+    let marked = group.members.iter().find_map(|member| {
+        let mark = member.message.history.in_doubt.as_deref()?;
+        Some((handler.key(member.id), mark))
+    });
+    let found = match marked {
+        Some((key, mark)) => statement(READING, session.find_claim(key, Some(mark))).await?,
+        None => FoundClaim::Absent,
+    };
+    conn.keep(session);
+    if found != FoundClaim::Ours {
+        for member in &mut group.members {
+            member.message.history.in_doubt = None;
+        }
+    }
+    Ok(found)
+}
+
+/// Every message whose claim a handler has committed becomes a dead letter; the others come again.
+pub(super) async fn report_committed<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    failure: &FailureText,
+) -> Finished {
+    for member in &mut group.members {
+        if member.message.history.in_doubt.is_none() {
+            member.leave(Retry::ALONE);
+            continue;
+        }
+        match dead_letter::handler_committed(conn, member, failure).await {
+            Ok(_) if member.message.is_request => {
+                let refused = member.message.refuse(Reply::Failed);
+                member.leave(refused);
+            }
+            Ok(_) => member.message.history.in_doubt = None,
+            Err(retry) => member.leave(retry),
+        }
+    }
+    Finished::DeadLetter(DeadLetterReason::HandlerCommitted)
+}

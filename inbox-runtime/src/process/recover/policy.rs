@@ -1,0 +1,147 @@
+//! The failure policy: the one function that decides whether a failure costs an attempt.
+
+use std::time::Duration;
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::HandlerError;
+
+use crate::backoff::LASTING;
+use crate::process::failure::FailureKind;
+
+/// The facts about a message that failed alone in its transaction.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Facts {
+    pub(super) kind: FailureKind,
+    /// The class of the database error behind the failure.
+    pub(super) cause: Option<ErrorClass>,
+    /// Whether the retry policy allows another immediate run after a conflict.
+    pub(super) has_conflict_runs_left: bool,
+    /// Which uncounted try this is, starting at 1.
+    pub(super) uncounted_try: u32,
+    pub(super) is_request: bool,
+    pub(super) is_probe: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Retries soon, without counting an attempt.
+    Retry(Fault),
+    /// Retries with backoff, without counting an attempt. The caller may park the message meanwhile.
+    Postpone(Fault),
+    /// Reports the failure of a probe, without counting an attempt.
+    FailProbe { retry_after: Option<Duration> },
+    /// Tells the client that its request was rejected.
+    RejectRequest,
+    /// Tells the client that its request failed.
+    FailRequest { retry_after: Option<Duration> },
+    /// Dead-letters the message, because its handler rejected it.
+    Reject,
+    /// Counts an attempt. By default, a permanent failure gets fewer attempts.
+    CountAttempt {
+        retry_after: Option<Duration>,
+        is_permanent: bool,
+    },
+}
+
+/// A cause of failure for which the message is not responsible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Conflict,
+    Connection,
+    Outage,
+    Schema,
+    /// One of the inbox's own statements failed.
+    OwnStatement,
+    /// An argument of the handler cannot be provided.
+    Configuration,
+}
+
+/// Decides what to do about a failure. The database's error takes precedence over what the handler made of it.
+pub(super) fn decide(facts: Facts) -> Action {
+    let retry_if = |is_new, fault| {
+        if is_new {
+            Action::Retry(fault)
+        } else {
+            Action::Postpone(fault)
+        }
+    };
+    let is_new = facts.uncounted_try < LASTING;
+    let retry_after = match facts.kind {
+        FailureKind::Handler(delay) => delay.map(|delay| delay.min(HandlerError::LONGEST_DELAY)),
+        _ => None,
+    };
+    match (facts.cause, facts.kind) {
+        (Some(ErrorClass::Connection), _) => retry_if(is_new, Fault::Connection),
+        (Some(ErrorClass::Transient), _) => retry_if(facts.has_conflict_runs_left, Fault::Conflict),
+        (Some(ErrorClass::Outage), _) => Action::Postpone(Fault::Outage),
+        (Some(ErrorClass::Schema), _) if facts.is_probe => Action::FailProbe { retry_after: None },
+        (Some(ErrorClass::Schema), _) => retry_if(is_new, Fault::Schema),
+        (_, FailureKind::Infrastructure) => Action::Retry(Fault::OwnStatement),
+        (_, FailureKind::Configuration) => Action::Retry(Fault::Configuration),
+        (_, FailureKind::Rejected) if facts.is_request => Action::RejectRequest,
+        (_, FailureKind::Rejected) => Action::Reject,
+        _ if facts.is_request => Action::FailRequest { retry_after },
+        _ if facts.is_probe => Action::FailProbe { retry_after },
+        (cause, kind) => Action::CountAttempt {
+            retry_after,
+            is_permanent: retry_after.is_none()
+                && (kind == FailureKind::Bug || cause == Some(ErrorClass::Statement)),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Action::{Postpone, Reject, RejectRequest, Retry};
+    use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
+    use FailureKind::{Bug, Configuration, Handler, Infrastructure, Rejected};
+
+    use super::*;
+
+    #[test]
+    #[rustfmt::skip]
+    fn only_the_failure_of_the_message_or_its_handler_costs_an_attempt() {
+        let (error, minute) = (Handler(None), Some(Duration::from_secs(60)));
+        let count = |retry_after, is_permanent| Action::CountAttempt { retry_after, is_permanent };
+        let fail_request = |retry_after| Action::FailRequest { retry_after };
+        let fail_probe = |retry_after| Action::FailProbe { retry_after };
+        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_request: false, is_probe: false };
+        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: LASTING, ..first(kind, cause) };
+        let request = |kind, cause| Facts { is_request: true, ..first(kind, cause) };
+        let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
+        let table = [
+            (first(error, None),                        count(None, false)),
+            (first(error, Some(Other)),                 count(None, false)),
+            (first(error, Some(Statement)),             count(None, true)),
+            (first(Bug, None),                          count(None, true)),
+            (first(Handler(minute), Some(Statement)),   count(minute, false)),
+            (first(Handler(Some(Duration::MAX)), None), count(Some(HandlerError::LONGEST_DELAY), false)),
+            (first(Rejected, Some(Statement)),          Reject),
+
+            (first(Rejected, Some(Transient)),          Retry(Fault::Conflict)),
+            (lasting(error, Some(Transient)),           Postpone(Fault::Conflict)),
+            (first(Bug, Some(Connection)),              Retry(Fault::Connection)),
+            (lasting(error, Some(Connection)),          Postpone(Fault::Connection)),
+            (first(Rejected, Some(Schema)),             Retry(Fault::Schema)),
+            (lasting(Bug, Some(Schema)),                Postpone(Fault::Schema)),
+            (first(error, Some(Outage)),                Postpone(Fault::Outage)),
+            (lasting(Infrastructure, None),             Retry(Fault::OwnStatement)),
+            (lasting(Configuration, None),              Retry(Fault::Configuration)),
+
+            (request(Bug, None),                        fail_request(None)),
+            (request(Handler(minute), None),            fail_request(minute)),
+            (request(Rejected, None),                   RejectRequest),
+            (request(error, Some(Transient)),           Retry(Fault::Conflict)),
+
+            (probe(error, None),                        fail_probe(None)),
+            (probe(Bug, Some(Statement)),               fail_probe(None)),
+            (probe(error, Some(Schema)),                fail_probe(None)),
+            (probe(Handler(minute), None),              fail_probe(minute)),
+            (probe(Rejected, None),                     Reject),
+            (probe(error, Some(Outage)),                Postpone(Fault::Outage)),
+        ];
+        for (facts, action) in table {
+            assert_eq!(decide(facts), action, "{facts:?}");
+        }
+    }
+}

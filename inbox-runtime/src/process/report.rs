@@ -1,0 +1,80 @@
+//! Runs the inbox's own statements with a time limit, and reports their errors.
+
+use super::context::Context;
+use super::message::Message;
+use super::outcome::Retry;
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{ClaimKey, FailureText, InboxDatabase};
+use crate::observe::Event;
+
+/// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
+pub(super) async fn statement<T>(
+    what: &'static str,
+    statements: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, Retry> {
+    let result = limited(STATEMENT_LIMIT, what, statements).await;
+    result.map_err(|error| infrastructure(what, &error))
+}
+
+/// Like [`statement`], for one that writes a dead letter or parks a message. If it fails, the delivery is stuck.
+pub(super) async fn storing<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    message: &Message<'_>,
+    what: &'static str,
+    statement: impl Future<Output = Result<(), sqlx::Error>>,
+) -> Result<(), Retry> {
+    let result = limited(STATEMENT_LIMIT, what, statement).await;
+    result.map_err(|error| not_stored(cx, message, what, &error))
+}
+
+/// Raises an alert for a message that the database did not accept.
+pub(crate) fn not_stored<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    message: &Message<'_>,
+    what: &str,
+    error: &sqlx::Error,
+) -> Retry {
+    message.counters.count(Event::NotStored);
+    let (error, envelope) = (FailureText::of_error(error), message.envelope);
+    let (message_id, bytes) = (envelope.id.as_deref(), envelope.payload.len());
+    tracing::error_span!("inbox.store", source = message.source, message_id, bytes).in_scope(
+        || {
+            cx.monitor
+                .report_fault(&format!("{what} failed"), error.as_str())
+        },
+    );
+    Retry::Infrastructure(None)
+}
+
+/// Like [`statement`], for one that returns whether a stored message still has its lease.
+pub(super) async fn guarded(
+    is_held: impl Future<Output = Result<bool, sqlx::Error>>,
+) -> Result<(), Retry> {
+    let is_held = statement("checking the lease", is_held).await?;
+    is_held.then_some(()).ok_or_else(lease_lost)
+}
+
+pub(super) fn lease_lost() -> Retry {
+    tracing::warn!("a lease was lost while its message was in work; that work is rolled back");
+    Retry::InProgressElsewhere
+}
+
+/// Logs a failure of the inbox's own statement, which is never the message's fault.
+pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
+    tracing::warn!(
+        error = FailureText::of_error(error).as_str(),
+        "{what} failed; nothing is counted against the message"
+    );
+    Retry::Infrastructure(None)
+}
+
+/// Reports that two payloads arrived under one id, and that the second is dropped.
+pub(super) fn report_collision(message: &Message<'_>, key: ClaimKey<'_>, state_of_the_first: &str) {
+    message.counters.count(Event::Collision);
+    tracing::error!(
+        consumer = key.consumer,
+        message_id = key.message_id,
+        "another payload under an id that {state_of_the_first}: the id is not unique, or the producer changed the \
+         message between two sends; it is skipped as a duplicate"
+    );
+}

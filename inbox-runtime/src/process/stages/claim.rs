@@ -1,0 +1,189 @@
+//! The claim stage: begins the transaction by inserting (consumer, message id). A row that exists means "duplicate".
+//!
+//! A crash here rolls the claim back, and the redelivery claims anew.
+
+use std::time::Instant;
+
+use inbox_core::Isolation;
+
+use super::skip::compare_duplicates;
+use super::starts::{self, Start};
+use crate::db::{Counted, InboxDatabase, Session};
+use crate::observe::Step;
+use crate::process::connection::Connection;
+use crate::process::failure::{Abort, Blocked};
+use crate::process::group::Group;
+use crate::process::outcome::Retry;
+use crate::process::report::{guarded, statement};
+
+/// Returns the open transaction. Every member that has a claim in it may be handled.
+pub(in crate::process) async fn claim<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    wait_for_permit(conn, group).await?;
+    let start = starts::count(conn, group).await?;
+    let mut session = insert_claims(conn, group, start).await?;
+    if group.handler.spec.has_steps && Box::pin(is_in_a_call(conn, group, &mut session)).await? {
+        conn.roll_back(session).await;
+        return Err(Retry::InProgressElsewhere.into());
+    }
+    // The claim comes first: other workers do not stop for a message that will not run anyway.
+    if start == Start::Suspect && group.claimed().any(|member| member.stored_copy().is_none()) {
+        conn.roll_back(session).await;
+        Box::pin(starts::count_exclusively(conn, group)).await?;
+        session = insert_claims(conn, group, start).await?;
+    }
+    if group.has_no_claim() {
+        return Ok(session);
+    }
+    // The claim may have waited out an outage. A client that has left by then may have paid another way.
+    let first = &group.members[0].message;
+    if first.is_request && first.revocation.is_revoked() {
+        conn.roll_back(session).await;
+        return Err(Retry::Requeue.into());
+    }
+    tracing::trace!("claimed");
+    group.reach(conn.cx, Step::AfterClaim);
+    if group.is_single() {
+        if let Some(blocked) = blocked(group) {
+            return Err(Abort::Blocked(blocked, Box::new(session)));
+        }
+    } else if single_out_known(group) {
+        conn.roll_back(session).await;
+        return Err(Retry::Requeue.into());
+    }
+    compare_duplicates(conn.cx, group, &mut session).await?;
+    hold_leases(group, &mut session).await?;
+    Ok(session)
+}
+
+/// The claim that counts, for a handler whose steps are done. That attempt has begun, so no limit and no shutdown stops it.
+pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    if group.permit.is_none() {
+        group.permit = Some(
+            conn.cx
+                .exclusive_among(group.handler.spec.mode)
+                .shared()
+                .await,
+        );
+    }
+    let mut session = insert_claims(conn, group, Start::Ordinary).await?;
+    group.reach(conn.cx, Step::AfterClaim);
+    if let Some(blocked) = group.members[0].stored_copy() {
+        return Err(Abort::Blocked(blocked, Box::new(session)));
+    }
+    hold_leases(group, &mut session).await?;
+    Ok(session)
+}
+
+/// A copy holds no claim during a call, and its open start looks like a crash. The lease of its step tells.
+async fn is_in_a_call<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<bool, Retry> {
+    let (handler, member) = group.first();
+    if member.earlier().starts == 0 {
+        return Ok(false);
+    }
+    let mut steps = session.steps(handler.key(member.id));
+    statement("reading the steps", steps.is_leased(conn.cx.settings.lease)).await
+}
+
+/// A transaction with a snapshot cannot change a row that was renewed since. Its lock takes the place of renewals.
+async fn hold_leases<Db: InboxDatabase>(
+    group: &Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Retry> {
+    if group.handler.spec.isolation == Isolation::ReadCommitted {
+        return Ok(());
+    }
+    let leases: Vec<_> = group.kept_rows().map(|row| row.lease).collect();
+    for lease in leases {
+        Box::pin(guarded(session.messages().hold(lease))).await?;
+    }
+    Ok(())
+}
+
+/// Waits while another message runs exclusively. Nothing starts after the shutdown, or for a revoked delivery.
+async fn wait_for_permit<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+) -> Result<(), Retry> {
+    let cx = conn.cx;
+    let exclusive = cx.exclusive_among(group.handler.spec.mode);
+    group.permit = group.permit.take().or_else(|| exclusive.try_shared());
+    if group.permit.is_none() {
+        // The only worker waits for no other handler, just for a turn to write.
+        if cx.concurrency.get() > 1 {
+            Box::pin(conn.release()).await;
+        }
+        group.permit = cx.unless_stopped(exclusive.shared()).await;
+    }
+    if cx.stop.is_cancelled() || group.members[0].message.revocation.is_revoked() {
+        if let Some((session, _)) = conn.claimed_ahead.take() {
+            conn.roll_back(session).await;
+        }
+        return Err(Retry::Requeue);
+    }
+    group.started_at = Instant::now();
+    Ok(())
+}
+
+async fn insert_claims<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    start: Start,
+) -> Result<Session<Db>, Retry> {
+    let claimed = match conn.claimed_ahead.take() {
+        Some((session, answers)) => conn.check_claims(session, answers).await,
+        None => {
+            // A client hears at once that a copy is in work. The lock of a single writer says nothing of copies.
+            let is_awaited = group.members[0].message.is_request && Db::MAX_CONCURRENCY != Some(1);
+            let begin = if is_awaited || start == Start::Suspect {
+                &group.handler.begin_impatient
+            } else {
+                &group.handler.begin
+            };
+            let claims = group.claims(conn.cx);
+            conn.begin(begin, &claims).await
+        }
+    };
+    // Each alone: in halves, the others would wait again and again for the one whose copy is in work elsewhere.
+    let (session, answers) = claimed.map_err(|retry| {
+        if group.is_single() {
+            retry
+        } else {
+            Retry::ALONE
+        }
+    })?;
+    group.note_claims(answers);
+    Ok(session)
+}
+
+/// Returns what keeps a single message from its handler. This is checked after the claim, so that "duplicate" beats every limit.
+fn blocked<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> Option<Blocked> {
+    let (handler, member) = group.first();
+    let is_exhausted = handler.attempts.forbid_another(member.earlier());
+    member
+        .stored_copy()
+        .or(is_exhausted.then_some(Blocked::Exhausted))
+}
+
+/// Sends messages that have a past in the database off alone. Returns whether there were any.
+fn single_out_known<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
+    let mut found = false;
+    for member in &mut group.members {
+        if let Some(won) = member.won()
+            && (member.stored_copy().is_some() || won.counted != Counted::default())
+        {
+            member.leave(Retry::ALONE);
+            found = true;
+        }
+    }
+    found
+}

@@ -1,0 +1,76 @@
+//! The commit stage: claims and effects become durable together.
+//!
+//! After a crash here the claim of the redelivery tells whether they did. An unknown outcome is never acked.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::fence::{Fence, done_rows};
+use crate::connection::timed_out;
+use crate::db::{CommitOutcome, InboxDatabase, Session};
+use crate::observe::Step;
+use crate::process::connection::Connection;
+use crate::process::failure::Abort;
+use crate::process::group::{Group, Lookahead, NextGroup};
+use crate::process::outcome::Finished;
+use crate::process::report::lease_lost;
+
+pub(in crate::process) async fn commit<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &Group<'_, Db>,
+    mut session: Session<Db>,
+    fence: Fence<'_>,
+    lookahead: &mut dyn Lookahead,
+) -> Result<Finished, Abort<Db>> {
+    group.reach(conn.cx, Step::BeforeCommit);
+    let next = group.reserve_next(conn, lookahead);
+    // What a relay has sent, no crash takes back. So it must see nothing that a crash could.
+    let has_published = session.has_published();
+    let may_defer =
+        conn.may_defer_flush() && next.as_ref().is_some_and(|next| next.may_defer_flush);
+    let is_durable = has_published || !may_defer;
+    let answered = {
+        let (request, claims) = (
+            fence.request(is_durable),
+            next.as_ref().map(NextGroup::as_claims),
+        );
+        // A COMMIT that hangs is given up, never cancelled: that could make it a success that was not replicated.
+        let limit = conn.cx.settings.commit_timeout + conn.claim_time(claims.as_ref());
+        tokio::time::timeout(limit, session.fence_and_commit(&request, claims.as_ref())).await
+    };
+    match answered.unwrap_or_else(|_| (unanswered(&session), None)) {
+        (CommitOutcome::Committed, next_answers) => {
+            group.reach(conn.cx, Step::AfterCommit);
+            done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
+            if has_published {
+                conn.cx.note_published();
+            }
+            if is_durable {
+                conn.note_flushed();
+            } else {
+                conn.note_unflushed();
+            }
+            conn.keep_with(session, next_answers);
+            Ok(Finished::Processed)
+        }
+        (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
+        (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
+        (answer, _) => {
+            let failure = fence.failure::<Db>(&answer);
+            // After any other answer, what is open on the session is not ours: it is closed.
+            if matches!(answer, CommitOutcome::Refused(_)) && !failure.spoils_session() {
+                conn.roll_back(session).await;
+            }
+            Err(Abort::Failed(failure))
+        }
+    }
+}
+
+fn unanswered<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome {
+    if session.may_have_committed() {
+        CommitOutcome::Unknown(timed_out("COMMIT"))
+    } else {
+        CommitOutcome::Unproven(timed_out(
+            "a statement that the handler gave up waiting for",
+        ))
+    }
+}

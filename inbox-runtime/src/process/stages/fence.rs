@@ -1,0 +1,119 @@
+//! The fence stage: proves that the open transaction is still the one that made the claims. `Ok` from a handler does not.
+//!
+//! The database runs the proof right before COMMIT, which does not happen if it fails (`db/*/commit.rs`).
+//! Here is what has to be proven, and what each answer says about the handler.
+
+use inbox_core::{Isolation, Response};
+use smallvec::SmallVec;
+
+use super::response;
+use crate::db::{
+    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Lease, Session,
+};
+use crate::process::failure::{Failure, FailureKind};
+use crate::process::group::Group;
+use crate::process::message::LeasedRow;
+
+pub(in crate::process) struct Fence<'a> {
+    claims: SmallVec<[ClaimKey<'a>; 1]>,
+    /// Of the stored messages that it marks as done, which proves that it still has them.
+    leases: Vec<Lease>,
+    answer: Option<&'a Response>,
+    isolation: Isolation,
+    /// Whether the commit has counted failures to remove.
+    has_counts: bool,
+    /// The error of the handler's last statement, which it did not return.
+    swallowed: Option<String>,
+}
+
+pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
+    group: &'a Group<'_, Db>,
+    session: &Session<Db>,
+) -> Fence<'a> {
+    Fence {
+        claims: group
+            .claimed()
+            .map(|member| group.handler.key(member.id))
+            .collect(),
+        leases: done_rows(group).map(|row| row.lease).collect(),
+        answer: response::noted(group),
+        isolation: group.handler.spec.isolation,
+        has_counts: group
+            .claimed()
+            .any(|member| member.counted() != Counted::default()),
+        swallowed: session.last_statement_error().map(str::to_owned),
+    }
+}
+
+/// The rows that a transaction marks as done. Serializable ones would all conflict in the table's indexes, so they
+/// only hold their rows from the claim on, and leave the mark to the ack.
+pub(in crate::process) fn done_rows<'g, Db: InboxDatabase>(
+    group: &'g Group<'_, Db>,
+) -> impl Iterator<Item = &'g LeasedRow> {
+    let marks = group.handler.spec.isolation != Isolation::Serializable;
+    group.kept_rows().filter(move |_| marks)
+}
+
+impl<'a> Fence<'a> {
+    /// The fence of one claim that has no past.
+    pub(in crate::process) fn of_one<Db: InboxDatabase>(
+        claim: ClaimKey<'a>,
+        isolation: Isolation,
+        session: &Session<Db>,
+    ) -> Self {
+        Self {
+            claims: SmallVec::from_buf([claim]),
+            isolation,
+            leases: Vec::new(),
+            answer: None,
+            has_counts: false,
+            swallowed: session.last_statement_error().map(str::to_owned),
+        }
+    }
+
+    /// What the database is asked to prove and commit.
+    pub(in crate::process) fn request(&self, is_durable: bool) -> Done<'_> {
+        Done {
+            keys: &self.claims,
+            leases: &self.leases,
+            answer: self.answer,
+            have_failures: self.has_counts,
+            isolation: self.isolation,
+            is_durable,
+        }
+    }
+
+    /// Explains an answer by which nothing of ours was committed.
+    pub(in crate::process) fn failure<Db: InboxDatabase>(&self, answer: &CommitOutcome) -> Failure {
+        let caused_by = |what: &str, error: &sqlx::Error| Failure {
+            cause: Some(Db::classify(error)),
+            ..Failure::of_handler(format!("{what}: {}", FailureText::of_error(error).as_str()))
+        };
+        match answer {
+            CommitOutcome::Aborted => Failure::bug(format!(
+                "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
+                 return the error, or run what may fail in `tx.savepoint()`",
+                self.swallowed
+                    .as_deref()
+                    .unwrap_or("the error is not known")
+            )),
+            CommitOutcome::Uneven(depth) => Failure::bug(format!(
+                "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
+                 released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
+            )),
+            CommitOutcome::Garbled => Failure::bug(
+                "the handler left a statement half-read (a COPY), so the database's answers no longer belong to \
+                 their statements; read it to its end",
+            ),
+            CommitOutcome::Unproven(error) => {
+                caused_by("the transaction could not be checked before COMMIT", error)
+            }
+            CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),
+            CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
+            _ => Failure::bug(
+                "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
+                 statement that implies one), or removed or changed its claim; leave both to the runtime",
+            ),
+        }
+    }
+}

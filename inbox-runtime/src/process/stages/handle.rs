@@ -1,0 +1,185 @@
+//! The handle stage: decodes and calls the user's function, with a time limit and its panics caught.
+//!
+//! A crash here rolls back claim and effect together.
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::{Incoming, Response};
+use tracing::{Instrument as _, Span};
+
+use super::response;
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{InboxDatabase, Session};
+use crate::observe::Step;
+use crate::process::call::{Unhandled, interpret, supervise};
+use crate::process::connection::Connection;
+use crate::process::context::Context;
+use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
+use crate::process::group::Group;
+use crate::process::handler::Registered;
+use crate::process::outcome::Retry;
+use crate::process::suspended::Suspended;
+
+/// Returns the transaction with the work of every member that still has a claim in it. A handler with steps is `suspended`.
+pub(in crate::process) async fn handle<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    mut session: Session<Db>,
+    suspended: Option<Box<Suspended<Db>>>,
+) -> Result<Session<Db>, Abort<Db>> {
+    let handled = if let Some(suspended) = suspended {
+        let (_, member) = group.first();
+        let (envelope, traces) = (member.message.envelope, &conn.cx.traces);
+        session.set_cause(Some((
+            member.id,
+            envelope,
+            &traces.current(&envelope.headers),
+        )));
+        let called;
+        (session, called) = Box::pin(suspended.finish(conn.cx, session))
+            .await
+            .map_err(Abort::Failed)?;
+        conn.cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        called.and_then(|answer| {
+            response::note(&mut member.message, answer).map_err(Unhandled::Failed)
+        })
+    } else if group.handler.spec.batch.is_some() && !group.is_single() {
+        call_with_all(conn.cx, group, &mut session).await
+    } else {
+        call_with_each(conn.cx, group, &mut session).await
+    };
+    match handled {
+        Ok(()) if !group.has_no_claim() => return Ok(session),
+        // No handler has run, so the transaction holds nothing but the claim.
+        Err(Unhandled::Undecodable(text)) if group.is_single() => {
+            return Err(Abort::Blocked(
+                Blocked::Undecodable(text),
+                Box::new(session),
+            ));
+        }
+        // It may be in the middle of a statement.
+        Err(Unhandled::TimedOut | Unhandled::CutOff) => session.close().await,
+        // Rolled back first, so that its locks are free when the message comes again.
+        Err(Unhandled::Failed(ref failure)) if failure.spoils_session() => {
+            let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+        }
+        _ => conn.roll_back(session).await,
+    }
+    let spec = &group.handler.spec;
+    Err(match handled {
+        // Each was rolled back to its savepoint and has left; only duplicates remain.
+        Ok(()) => Retry::Requeue.into(),
+        Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
+        Err(Unhandled::Undecodable(text)) => Abort::Failed(Failure::of_handler(text.as_str())),
+        Err(Unhandled::SomeUndecodable(positions)) => {
+            let claimed = group
+                .members
+                .iter_mut()
+                .filter(|member| member.won().is_some());
+            for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
+                member.leave(Retry::ALONE);
+            }
+            Retry::Requeue.into()
+        }
+        Err(Unhandled::TimedOut) => Abort::Failed(Failure::too_slow(spec)),
+        Err(Unhandled::CutOff) => {
+            tracing::warn!(
+                handler = spec.name,
+                "the handler was cut off by the shutdown and is rolled back"
+            );
+            conn.cut_off += 1;
+            Abort::Retry(if group.is_single() {
+                Retry::CutOff
+            } else {
+                Retry::Requeue
+            })
+        }
+    })
+}
+
+async fn call_with_all<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Unhandled> {
+    let handler = group.handler;
+    let batch: Vec<_> = group
+        .claimed()
+        .map(|member| member.incoming(cx, handler))
+        .collect();
+    let span = tracing::info_span!(
+        "inbox.process_batch",
+        "messaging.consumer.group.name" = handler.consumer.as_str(),
+        "messaging.batch.message_count" = batch.len(),
+    );
+    let called = call(cx, handler, session, &batch).instrument(span).await;
+    group.reach(cx, Step::AfterHandler);
+    called.map(drop)
+}
+
+/// Soon after a failure each message has a savepoint, so that the next one that fails leaves the others alone.
+async fn call_with_each<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Unhandled> {
+    let (handler, is_single) = (group.handler, group.is_single());
+    let has_savepoints = !is_single && handler.sharing.wants_savepoints();
+    for member in &mut group.members {
+        if member.won().is_none() {
+            continue;
+        }
+        if has_savepoints {
+            savepoint(session.savepoint()).await?;
+        }
+        let span = if is_single {
+            Span::none()
+        } else {
+            member.span(cx, handler)
+        };
+        let message = [member.incoming(cx, handler)];
+        let called = call(cx, handler, session, &message).instrument(span).await;
+        cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        match called {
+            Err(
+                Unhandled::Undecodable(_)
+                | Unhandled::Failed(Failure {
+                    cause: None | Some(ErrorClass::Statement | ErrorClass::Other),
+                    ..
+                }),
+            ) if has_savepoints => {
+                savepoint(session.roll_back_message(handler.key(member.id))).await?;
+                handler.sharing.note_failure();
+                member.leave(Retry::ALONE);
+            }
+            called => response::note(&mut member.message, called?).map_err(Unhandled::Failed)?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails where a handler has left the transaction unusable.
+async fn savepoint(
+    statement: impl Future<Output = Result<(), sqlx::Error>>,
+) -> Result<(), Unhandled> {
+    let answer = limited(STATEMENT_LIMIT, "a savepoint", statement).await;
+    answer.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
+}
+
+/// One call.
+pub(in crate::process) async fn call<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    handler: &Registered<Db>,
+    session: &mut Session<Db>,
+    messages: &[Incoming<'_>],
+) -> Result<Option<Response>, Unhandled> {
+    match messages {
+        [one] if handler.spec.batch.is_none() => {
+            let trace = cx.traces.current(&one.envelope().headers);
+            session.set_cause(Some((one.id(), one.envelope(), &trace)));
+        }
+        _ => session.set_cause(None),
+    }
+    let running = async { handler.function.call(messages, session.tx()).await };
+    let ended = supervise(cx, handler.spec.timeout, running).await;
+    interpret(ended, session, messages.len())
+}

@@ -1,0 +1,18 @@
+//! One file for each stage: claim, handle, fence, commit.
+//!
+//! For duplicates, `skip` replaces the last three. `starts` counts attempts that may kill the process, and `response`
+//! records the response to a request.
+
+mod claim;
+mod commit;
+mod fence;
+mod handle;
+mod response;
+mod skip;
+pub(super) mod starts;
+
+pub(super) use claim::{claim, claim_after_steps};
+pub(super) use commit::commit;
+pub(super) use fence::{Fence, fence};
+pub(super) use handle::{call, handle};
+pub(super) use skip::skip;

@@ -1,0 +1,54 @@
+//! A client gets its handler's answer, and every copy of its request gets the same. Its message is alone in its group.
+//!
+//! The commit writes the answer into the claim. So after a crash there are both, or neither.
+
+use inbox_core::{Reply, Response};
+
+use crate::db::InboxDatabase;
+use crate::process::connection::Connection;
+use crate::process::failure::Failure;
+use crate::process::group::Group;
+use crate::process::message::Message;
+use crate::process::outcome::Retry;
+use crate::process::report::statement;
+
+const NO_CONTENT: u16 = 204;
+
+/// Keeps what the handler returned for the commit.
+pub(super) fn note(message: &mut Message<'_>, answer: Option<Response>) -> Result<(), Failure> {
+    if !message.is_request {
+        return Ok(());
+    }
+    let answer = answer.unwrap_or_else(|| Response::new(NO_CONTENT));
+    if let Some(problem) = answer.problem() {
+        return Err(Failure::bug(problem));
+    }
+    message.history.reply = Some(Box::new(Reply::Response(answer)));
+    Ok(())
+}
+
+pub(super) fn noted<'g, Db: InboxDatabase>(group: &'g Group<'_, Db>) -> Option<&'g Response> {
+    match group.members[0].message.history.reply.as_deref()? {
+        Reply::Response(answer) => Some(answer),
+        _ => None,
+    }
+}
+
+/// Reads the first answer for a duplicate.
+pub(super) async fn recall<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+) -> Result<(), Retry> {
+    let (handler, member) = group.first();
+    let mut session = conn.session().await?;
+    let answer = statement("reading the answer", session.answer(handler.key(member.id))).await?;
+    conn.keep(session);
+    let Some(answer) = answer else {
+        tracing::error!(
+            "the claim has no answer: another source made it, or its handler committed by itself"
+        );
+        return Err(member.message.refuse(Reply::Failed));
+    };
+    member.message.history.reply = Some(Box::new(Reply::Response(answer)));
+    Ok(())
+}

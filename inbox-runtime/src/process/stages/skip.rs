@@ -1,0 +1,107 @@
+//! Duplicates are skipped, after a look at the claim that exists: is it there, and is it of the same payload?
+
+use inbox_core::PayloadHash;
+
+use super::response;
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{ClaimKey, Existing, InboxDatabase, Session};
+use crate::process::connection::Connection;
+use crate::process::context::Context;
+use crate::process::failure::Abort;
+use crate::process::group::{Group, Lookahead, NextGroup};
+use crate::process::outcome::{Finished, Retry};
+use crate::process::report::{infrastructure, report_collision, statement};
+
+const READING: &str = "reading the payload hash";
+
+/// Ends a transaction whose messages are all duplicates.
+pub(in crate::process) async fn skip<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    mut session: Session<Db>,
+    lookahead: &mut dyn Lookahead,
+) -> Result<Finished, Abort<Db>> {
+    // The dead letter of a collision would need the session.
+    let next = if conn.cx.settings.dead_letter_collisions {
+        None
+    } else {
+        group.reserve_next(conn, lookahead)
+    };
+    let skipped = {
+        let (keys, claims) = (duplicates(group), next.as_ref().map(NextGroup::as_claims));
+        let limit = STATEMENT_LIMIT + conn.claim_time(claims.as_ref());
+        limited(limit, READING, session.skip(&keys, claims.as_ref())).await
+    };
+    let (existing, answers) = skipped.map_err(|error| infrastructure(READING, &error))?;
+    conn.keep_with(session, answers);
+    // The original may not be durable yet. A message that is not fresh may go on to another session, so it cannot wait.
+    conn.note_unflushed();
+    if !group.is_fresh && !conn.flush().await {
+        return Err(Retry::Infrastructure(None).into());
+    }
+    compare(conn.cx, group, existing)?;
+    if group.members[0].message.is_request {
+        Box::pin(response::recall(conn, group)).await?;
+    }
+    Ok(Finished::Duplicate)
+}
+
+/// Looks at the duplicates among new messages, before a handler can change the session.
+pub(super) async fn compare_duplicates<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Abort<Db>> {
+    let keys = duplicates(group);
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let existing = statement(READING, session.existing(&keys)).await;
+    compare(cx, group, existing.map_err(|_| Retry::ALONE)?)
+}
+
+fn duplicates<'a, Db: InboxDatabase>(group: &Group<'a, Db>) -> Vec<ClaimKey<'a>> {
+    let duplicates = group.members.iter().filter(|member| member.is_duplicate());
+    duplicates
+        .map(|member| group.handler.key(member.id))
+        .collect()
+}
+
+/// Members that must not be acked as duplicates leave the group.
+fn compare<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<'_, Db>,
+    existing: Vec<Existing>,
+) -> Result<(), Abort<Db>> {
+    let is_single = group.is_single();
+    let mut existing = existing.into_iter();
+    for member in group
+        .members
+        .iter_mut()
+        .filter(|member| member.is_duplicate())
+    {
+        let key = group.handler.key(member.id);
+        let Some(Existing::Claim { payload_hash, age }) = existing.next() else {
+            tracing::warn!(
+                consumer = key.consumer,
+                message_id = key.message_id,
+                "the claim was neither made nor is it there (a purge, or a trigger on the table?); trying again"
+            );
+            member.leave(Retry::Infrastructure(None));
+            continue;
+        };
+        let meters = &group.handler.counters.meters;
+        meters.note_duplicate(age, cx.settings.retention.processed);
+        if !PayloadHash::of(&member.message.envelope.payload).contradicts(payload_hash.as_deref()) {
+            continue;
+        }
+        if !cx.settings.dead_letter_collisions && !member.message.is_request {
+            report_collision(&member.message, key, "was processed before");
+        } else if is_single {
+            return Err(Abort::Collision);
+        } else {
+            member.leave(Retry::ALONE);
+        }
+    }
+    Ok(())
+}

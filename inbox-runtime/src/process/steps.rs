@@ -1,0 +1,205 @@
+//! The calls of a handler with steps, between the look at its claim and the claim that counts. No transaction waits for one.
+//!
+//! A step is leased, called, and its answer committed. After a crash before that commit the lease runs out, and the call is
+//! repeated under the same key. What the handler returns is judged behind the claim, like the result of any other.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use inbox_core::__private::StepAnswer;
+use inbox_core::PayloadHash;
+
+use super::connection::Connection;
+use super::exclusive::Permit;
+use super::failure::Abort;
+use super::group::Group;
+use super::message::Message;
+use super::outcome::Retry;
+use super::report::statement;
+use super::suspended::{Request, Suspended};
+use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
+use crate::observe::{Event, Step};
+
+/// How often an answer is offered to a database that takes connections.
+const TRIES_TO_REMEMBER: usize = 3;
+
+/// Ends the look in `session`, and runs the handler until it asks for its transaction or ends.
+pub(super) async fn run_steps<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    session: Session<Db>,
+) -> Result<Box<Suspended<Db>>, Abort<Db>> {
+    let cx = conn.cx;
+    conn.roll_back(session).await;
+    // Others that wait for their turn to write need not wait for a service.
+    if Db::MAX_CONCURRENCY == Some(1) {
+        group.permit = None;
+    }
+    let (handler, member) = group.first();
+    let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
+    let mut calls = Calls {
+        conn,
+        message: &member.message,
+        key: handler.key(member.id),
+        lease: StepLease::new(cx.settings.lease),
+        unanswered: BTreeSet::new(),
+    };
+    let served = calls.serve(&mut suspended).await;
+    // If this fails, the next attempt waits until the lease has run out.
+    let _ = calls.release().await;
+    if suspended.is_cut_off() {
+        tracing::warn!(
+            handler = handler.spec.name,
+            "the handler was cut off by the shutdown in its steps"
+        );
+        conn.cut_off += 1;
+        return Err(Retry::CutOff.into());
+    }
+    served.map(|()| suspended)
+}
+
+struct Calls<'w, 'cx, Db: InboxDatabase> {
+    conn: &'w mut Connection<'cx, Db>,
+    message: &'w Message<'w>,
+    key: ClaimKey<'w>,
+    lease: StepLease,
+    /// The steps that it has leased.
+    unanswered: BTreeSet<String>,
+}
+
+impl<Db: InboxDatabase> Calls<'_, '_, Db> {
+    async fn serve(&mut self, suspended: &mut Suspended<Db>) -> Result<(), Abort<Db>> {
+        let cx = self.conn.cx;
+        let most = cx.layout.largest_payload();
+        // Early enough for one renewal to fail.
+        let next_renewal = || Instant::now() + cx.settings.lease / 3;
+        let mut renew_at = next_renewal();
+        while let Some(request) = suspended.run(cx, renew_at).await {
+            match request {
+                Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
+                // It would fail like an outage, which costs no attempt, and the call be repeated for ever.
+                Request::Remember(step, answer, _) if answer.json.len() as u64 > most => suspended.fail(format!(
+                    "the answer of the step `{step}` has {} bytes as JSON, and the database takes {most}; return a \
+                     reference to it",
+                    answer.json.len()
+                )),
+                Request::Remember(step, answer, reply) => {
+                    _ = reply.send(self.remember(&step, &answer).await?)
+                }
+                // The call goes on whatever becomes of this: its answer is worth having.
+                Request::Time => {
+                    let _ = self.renew().await;
+                    renew_at = next_renewal();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The remembered answer, or else the lease.
+    async fn start(&mut self, step: String) -> Result<Option<StepAnswer>, Abort<Db>> {
+        let (mut session, _turn) = self.begin().await?;
+        let state = statement(
+            "leasing a step",
+            session.steps(self.key).lease(&step, self.lease),
+        )
+        .await?;
+        if matches!(state, StepState::Leased) {
+            self.unanswered.insert(step);
+        }
+        self.conn.commit(session).await?;
+        match state {
+            StepState::Answered {
+                answer,
+                payload_hash,
+            } => {
+                if self.payload_hash().contradicts(payload_hash.as_deref()) {
+                    self.on_other_payload()?;
+                }
+                Ok(Some(answer))
+            }
+            StepState::Leased => Ok(None),
+            StepState::Elsewhere => Err(Retry::InProgressElsewhere.into()),
+        }
+    }
+
+    /// The call was made for another message with this id. The rule is that for a duplicate with another payload.
+    fn on_other_payload(&self) -> Result<(), Abort<Db>> {
+        if self.message.is_request || self.conn.cx.settings.dead_letter_collisions {
+            return Err(Abort::Collision);
+        }
+        self.message.counters.count(Event::Collision);
+        tracing::error!(
+            "another payload under an id whose step has answered: the id is not unique, or the producer changed the \
+             message between two sends; it goes on with that answer"
+        );
+        Ok(())
+    }
+
+    fn payload_hash(&self) -> PayloadHash {
+        PayloadHash::of(&self.message.envelope.payload)
+    }
+
+    /// Waits out an outage: nobody else has the answer.
+    async fn remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+        self.conn
+            .cx
+            .hook
+            .reach(Step::AfterCall, self.key.message_id);
+        let mut stored = self.try_remember(step, answer).await;
+        for _ in 1..TRIES_TO_REMEMBER {
+            if stored.is_err() {
+                let session = self.conn.session_despite_shutdown().await?;
+                self.conn.keep(session);
+                stored = self.try_remember(step, answer).await;
+            }
+        }
+        stored.inspect(|_| _ = self.unanswered.remove(step))
+    }
+
+    async fn try_remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+        let (mut session, _turn) = self.begin().await?;
+        let (what, hash) = ("storing the answer of a step", self.payload_hash());
+        let stored = statement(
+            what,
+            session
+                .steps(self.key)
+                .remember(step, self.lease, answer, &hash),
+        )
+        .await?;
+        self.conn.commit(session).await.and(Ok(stored))
+    }
+
+    async fn renew(&mut self) -> Result<(), Retry> {
+        if self.unanswered.is_empty() {
+            return Ok(());
+        }
+        let (mut session, _turn) = self.begin().await?;
+        statement(
+            "renewing the lease of a step",
+            session.steps(self.key).renew(self.lease),
+        )
+        .await?;
+        self.conn.commit(session).await
+    }
+
+    async fn release(mut self) -> Result<(), Retry> {
+        if self.unanswered.is_empty() {
+            return Ok(());
+        }
+        let (mut session, _turn) = self.begin().await?;
+        statement(
+            "ending the lease of a step",
+            session.steps(self.key).release(self.lease),
+        )
+        .await?;
+        self.conn.commit(session).await
+    }
+
+    async fn begin(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
+        let mut session = self.conn.try_session().await?;
+        let turn = self.conn.cx.turn_to_write().await;
+        statement("BEGIN", session.begin(&self.conn.cx.begin)).await?;
+        Ok((session, turn))
+    }
+}

@@ -1,0 +1,140 @@
+//! A handler with steps, from its first line until it has its transaction. It runs only while its worker waits for it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::__private::{StepAnswer, StepRequest};
+use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, Steps, StepsTx};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
+
+use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
+use super::context::Context;
+use super::failure::Failure;
+use super::handler::Registered;
+use crate::db::{InboxDatabase, Session};
+
+pub(super) struct Suspended<Db: InboxDatabase> {
+    state: State<Db>,
+    requests: mpsc::UnboundedReceiver<StepRequest<Db>>,
+    /// Of its time limit. What the worker takes between two requests is not the handler's time.
+    time_left: Duration,
+}
+
+enum State<Db: InboxDatabase> {
+    Running(HandlerFuture<'static>),
+    WaitsForTx(HandlerFuture<'static>, oneshot::Sender<StepsTx<Db>>),
+    Ended(Result<Returned, Interrupted>),
+    Failed(String),
+}
+
+/// What a handler needs before it can go on.
+pub(super) enum Request {
+    Start(String, oneshot::Sender<Option<StepAnswer>>),
+    Remember(String, StepAnswer, oneshot::Sender<StepAnswer>),
+    /// Nothing: it is still at work.
+    Time,
+}
+
+impl<Db: InboxDatabase> Suspended<Db> {
+    pub(super) async fn new(
+        cx: &Context<Db>,
+        handler: &Registered<Db>,
+        message: Incoming<'_>,
+    ) -> Box<Self> {
+        let key = IdempotencyKey::new(handler.consumer.as_str(), message.id().as_str());
+        let (steps, requests) = Steps::for_worker(key);
+        let time_left = handler.spec.timeout;
+        let decoding =
+            async { State::Running(handler.function.call_with_steps(&[message], steps)) };
+        let state = supervise(cx, time_left, decoding).await;
+        let state = state.unwrap_or_else(|why| State::Ended(Err(why)));
+        Box::new(Self {
+            state,
+            requests,
+            time_left,
+        })
+    }
+
+    /// Lets the handler run until it asks for something, or `until`. `None`: it waits for its transaction, or has ended.
+    pub(super) async fn run(&mut self, cx: &Context<Db>, until: Instant) -> Option<Request> {
+        loop {
+            let State::Running(running) = &mut self.state else {
+                // Of two steps side by side, one may have answered just before the other ended the handler.
+                match self.requests.try_recv().ok()? {
+                    StepRequest::Remember(name, answer, reply) => {
+                        return Some(Request::Remember(name, answer, reply));
+                    }
+                    _ => continue,
+                }
+            };
+            let began = Instant::now();
+            let next = supervise(cx, self.time_left, async {
+                tokio::select! {
+                    biased;
+                    Some(request) = self.requests.recv() => Ok(Some(request)),
+                    returned = running => Err(returned),
+                    () = tokio::time::sleep_until(until.into()) => Ok(None),
+                }
+            });
+            let next = next.await;
+            self.time_left = self.time_left.saturating_sub(began.elapsed());
+            match next {
+                Ok(Ok(None)) => return Some(Request::Time),
+                Ok(Ok(Some(StepRequest::Start(name, reply)))) => {
+                    return Some(Request::Start(name, reply));
+                }
+                Ok(Ok(Some(StepRequest::Remember(name, answer, reply)))) => {
+                    return Some(Request::Remember(name, answer, reply));
+                }
+                Ok(Ok(Some(StepRequest::Begin(reply)))) => self.wait_for_tx(reply),
+                Ok(Ok(Some(StepRequest::Fail(problem)))) => self.fail(problem),
+                Ok(Err(returned)) => self.state = State::Ended(Ok(returned)),
+                Err(why) => self.state = State::Ended(Err(why)),
+            }
+        }
+    }
+
+    /// Drops the handler.
+    pub(super) fn fail(&mut self, problem: String) {
+        self.state = State::Failed(problem);
+    }
+
+    pub(super) const fn is_cut_off(&self) -> bool {
+        matches!(self.state, State::Ended(Err(Interrupted::CutOff)))
+    }
+
+    fn wait_for_tx(&mut self, reply: oneshot::Sender<StepsTx<Db>>) {
+        let placeholder = State::Failed(String::new());
+        if let State::Running(running) = std::mem::replace(&mut self.state, placeholder) {
+            self.state = State::WaitsForTx(running, reply);
+        }
+    }
+
+    /// Lends the handler the open transaction, if it waits for that. The outer error: it has not given that back.
+    pub(super) async fn finish(
+        self,
+        cx: &Context<Db>,
+        mut session: Session<Db>,
+    ) -> Result<(Session<Db>, Result<Option<Response>, Unhandled>), Failure> {
+        let ended = match self.state {
+            State::Failed(problem) => {
+                return Ok((session, Err(Unhandled::Failed(Failure::bug(problem)))));
+            }
+            State::Ended(ended) => ended,
+            State::Running(_) => Err(Interrupted::TimedOut),
+            State::WaitsForTx(running, reply) => {
+                let lent = Arc::new(Mutex::new(session));
+                let tx = OwnedMutexGuard::map(Arc::clone(&lent).lock_owned().await, Session::tx);
+                let _ = reply.send(StepsTx::new(tx));
+                let ended = supervise(cx, self.time_left, running).await;
+                let kept = "the handler has kept its transaction beyond its end, in a task or a state; nothing is committed";
+                session = Arc::into_inner(lent)
+                    .ok_or_else(|| Failure::bug(kept))?
+                    .into_inner();
+                ended
+            }
+        };
+        let called = interpret(ended, &session, 1);
+        Ok((session, called))
+    }
+}

@@ -1,0 +1,73 @@
+//! The settings of the circuit breaker.
+
+use std::time::Duration;
+
+use crate::wording::out_of_range;
+
+/// Configures the circuit breaker that keeps a bad deploy from draining a queue into dead letters.
+///
+/// Each handler has a breaker, and each source has one for messages that no handler takes.
+///
+/// | state | behavior |
+/// |---|---|
+/// | closed | Messages run normally. After [`failure_threshold`](Self::failure_threshold) permanent failures without a success in between, the breaker opens. |
+/// | open | Messages stay unacknowledged, so the broker stops delivering when the prefetch is full. [`Health`](crate::monitor::Health) shows an alert. |
+/// | half-open | Once per [`probe_interval`](Self::probe_interval), one message runs. If it succeeds, the breaker closes. If it fails, it is parked without spending an attempt. |
+///
+/// A permanent failure is a message that has no handler or id, cannot be decoded, runs out of attempts, or keeps failing
+/// because of the schema. [Rejections](crate::HandlerError::reject) never count. The breaker applies only to messages from
+/// brokers and from the database, and its state is local to the process.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "postgres")]
+/// # fn example(pool: sqlx::PgPool) {
+/// use inbox_runtime::{CircuitBreaker, Inbox};
+///
+/// let tolerant = Inbox::builder(pool.clone()).circuit_breaker(CircuitBreaker::default().failure_threshold(100));
+/// let switched_off = Inbox::builder(pool).circuit_breaker(None);
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CircuitBreaker {
+    pub(crate) failure_threshold: u32,
+    pub(crate) probe_interval: Duration,
+}
+
+impl Default for CircuitBreaker {
+    fn default() -> Self {
+        Self {
+            failure_threshold: 10,
+            probe_interval: Duration::from_secs(1),
+        }
+    }
+}
+
+impl CircuitBreaker {
+    /// Sets how many permanent failures in a row open the breaker. Must be at least 1. Defaults to 10.
+    #[must_use]
+    pub const fn failure_threshold(mut self, failures: u32) -> Self {
+        self.failure_threshold = failures;
+        self
+    }
+
+    /// Sets how often an open breaker admits a new message, from 1 millisecond to 1 hour. Defaults to 1 second.
+    ///
+    /// Parked messages that are due are admitted at the same rate, in addition to new ones.
+    #[must_use]
+    pub const fn probe_interval(mut self, interval: Duration) -> Self {
+        self.probe_interval = interval;
+        self
+    }
+
+    /// Returns one message for each value that is out of range.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let (min, max) = (Duration::from_millis(1), Duration::from_hours(1));
+        let interval = out_of_range("probe_interval", self.probe_interval, min, max);
+        let threshold = (self.failure_threshold == 0).then(|| {
+            "failure_threshold(0) must be at least 1; to switch the breaker off, use `.circuit_breaker(None)`".to_owned()
+        });
+        threshold.into_iter().chain(interval).collect()
+    }
+}

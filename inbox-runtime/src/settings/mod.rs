@@ -1,0 +1,56 @@
+//! The builder's plain values with their defaults. Each is documented at its method of the builder.
+
+mod breaker;
+mod relay;
+mod retention;
+mod retry;
+mod subscription;
+
+use std::time::Duration;
+
+pub use self::breaker::CircuitBreaker;
+pub use self::relay::RelayPolicy;
+pub(crate) use self::retention::{MAX_RETENTION, MIN_RETENTION};
+pub use self::retention::{PurgePolicy, Retention};
+pub use self::retry::RetryPolicy;
+pub use self::subscription::Subscription;
+pub(crate) use self::subscription::{IdRule, RoutingEntry, SubscriptionCounter};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) claim_timeout: Duration,
+    pub(crate) commit_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) lease: Duration,
+    pub(crate) listen_notify: bool,
+    pub(crate) poll_interval: Duration,
+    pub(crate) report_interval: Option<Duration>,
+    pub(crate) retention: Retention,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) relay: RelayPolicy,
+    pub(crate) breaker: Option<CircuitBreaker>,
+    pub(crate) ack_after_flush: bool,
+    pub(crate) dead_letter_collisions: bool,
+    pub(crate) behind_pooler: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            claim_timeout: Duration::from_secs(5),
+            commit_timeout: Duration::from_secs(30),
+            shutdown_timeout: Duration::from_secs(25),
+            lease: Duration::from_secs(30),
+            listen_notify: false,
+            poll_interval: Duration::from_secs(1),
+            report_interval: Some(Duration::from_secs(5)),
+            retention: Retention::default(),
+            retry: RetryPolicy::default(),
+            relay: RelayPolicy::default(),
+            breaker: Some(CircuitBreaker::default()),
+            ack_after_flush: false,
+            dead_letter_collisions: false,
+            behind_pooler: false,
+        }
+    }
+}

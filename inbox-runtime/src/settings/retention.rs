@@ -1,0 +1,217 @@
+//! How long finished rows are kept, and how they are purged.
+
+use std::time::Duration;
+
+use crate::wording::out_of_range;
+
+pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
+pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(36_525 * 24);
+
+/// Sets how long finished rows are kept, and how they are deleted. Pass it to [`InboxBuilder::retention`].
+///
+/// The purge never deletes dead letters, waiting or unsent messages, or the claims that these need. A [`Duration`]
+/// converts into the default retention with that time for [processed](Self::processed) messages.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use inbox_runtime::Retention;
+///
+/// const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+///
+/// let retention = Retention::default().processed(30 * DAY).stored(2 * DAY);
+/// ```
+///
+/// [`InboxBuilder::retention`]: crate::InboxBuilder::retention
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention {
+    pub(crate) processed: Duration,
+    pub(crate) stored: Duration,
+    pub(crate) sent: Duration,
+    pub(crate) purge: Option<PurgePolicy>,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self {
+            // With its defaults, Kafka keeps a record for up to 14 days.
+            processed: Duration::from_hours(15 * 24),
+            stored: Duration::from_hours(7 * 24),
+            sent: Duration::from_hours(24),
+            purge: Some(PurgePolicy::default()),
+        }
+    }
+}
+
+impl From<Duration> for Retention {
+    fn from(processed: Duration) -> Self {
+        Self::default().processed(processed)
+    }
+}
+
+impl Retention {
+    /// Keeps every row: this process does not purge, and `inbox purge` uses a retention of 100 years.
+    ///
+    /// Other processes on the same tables still purge according to their own retention.
+    #[must_use]
+    pub const fn forever() -> Self {
+        Self {
+            processed: MAX_RETENTION,
+            stored: MAX_RETENTION,
+            sent: MAX_RETENTION,
+            purge: None,
+        }
+    }
+
+    /// Sets how long a processed message is remembered, from 1 minute to 100 years. Defaults to 15 days.
+    ///
+    /// **A message that is delivered again after this time is processed again.** The time must therefore exceed the
+    /// [redelivery window](crate::InboxBuilder::redelivery_window) of every source by at least an hour. Attempt counts
+    /// and the results of steps expire after the same time.
+    #[must_use]
+    pub const fn processed(mut self, time: Duration) -> Self {
+        self.processed = time;
+        self
+    }
+
+    /// Sets how long a finished stored message is kept for replay, from zero to 100 years. Defaults to 7 days.
+    ///
+    /// Its claim is kept for the [processed](Self::processed) time, so a short time does not let duplicates through.
+    #[must_use]
+    pub const fn stored(mut self, time: Duration) -> Self {
+        self.stored = time;
+        self
+    }
+
+    /// Sets how long a sent message stays in the outbox, from zero to 100 years. Defaults to 1 day.
+    ///
+    /// Only a process with a relay uses this setting.
+    #[must_use]
+    pub const fn sent(mut self, time: Duration) -> Self {
+        self.sent = time;
+        self
+    }
+
+    /// Sets the pace of this process's purge, or disables it with `None`. Defaults to [`PurgePolicy::default`].
+    ///
+    /// One process purges at a time, for all consumers and according to its own retention. Give all processes on the
+    /// same tables the same retention. With `None`, the tables grow unless another process or `inbox purge` deletes
+    /// the expired rows.
+    #[must_use]
+    pub fn purge(mut self, policy: impl Into<Option<PurgePolicy>>) -> Self {
+        self.purge = policy.into();
+        self
+    }
+}
+
+/// Sets the pace at which the purge deletes expired rows. Pass it to [`Retention::purge`].
+///
+/// Each batch is one short transaction. The pause between batches matters more than their size: without it, the purge
+/// slows down the claims of new messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PurgePolicy {
+    pub(crate) rows: u32,
+    pub(crate) pause: Duration,
+    interval: Duration,
+}
+
+impl Default for PurgePolicy {
+    fn default() -> Self {
+        Self {
+            rows: 5000,
+            pause: Duration::from_millis(100),
+            interval: Duration::from_secs(60),
+        }
+    }
+}
+
+impl PurgePolicy {
+    /// Sets the maximum number of rows per batch, from 1 to 100,000. Defaults to 5,000.
+    #[must_use]
+    pub const fn rows(mut self, rows: u32) -> Self {
+        self.rows = rows;
+        self
+    }
+
+    /// Sets the pause between batches, from 1 millisecond to 10 minutes. Defaults to 100 milliseconds.
+    #[must_use]
+    pub const fn pause(mut self, pause: Duration) -> Self {
+        self.pause = pause;
+        self
+    }
+
+    /// Sets the time between runs, from 1 second to 1 day, with 10% jitter. Defaults to 1 minute.
+    ///
+    /// The first run starts after 10% to 20% of the interval. A run ends when no expired rows are left, or when
+    /// another process is purging.
+    #[must_use]
+    pub const fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval;
+        self
+    }
+
+    /// Returns one message for each value that is out of range.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if !(1..=100_000).contains(&self.rows) {
+            problems.push(format!(
+                "purge: rows({}) must be between 1 and 100000: one transaction removes so many",
+                self.rows
+            ));
+        }
+        let (ms, minutes) = (Duration::from_millis, Duration::from_mins);
+        problems.extend(out_of_range("purge: pause", self.pause, ms(1), minutes(10)));
+        problems.extend(out_of_range(
+            "purge: interval",
+            self.interval,
+            ms(1000),
+            minutes(24 * 60),
+        ));
+        problems
+    }
+
+    pub(crate) fn first_wait(&self) -> Duration {
+        self.interval.mul_f64(0.1 + 0.1 * fastrand::f64())
+    }
+
+    pub(crate) fn next_wait(&self) -> Duration {
+        self.interval.mul_f64(0.9 + 0.2 * fastrand::f64())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_that_cannot_be_meant_are_named() {
+        let policy = PurgePolicy::default();
+        assert!(policy.problems().is_empty());
+        for (policy, word) in [
+            (policy.rows(0), "rows(0)"),
+            (policy.rows(100_001), "rows(100001)"),
+            (policy.pause(Duration::ZERO), "pause(0ns)"),
+            (policy.pause(Duration::MAX), "pause("),
+            (policy.interval(Duration::ZERO), "interval(0ns)"),
+            (policy.interval(Duration::MAX), "interval("),
+        ] {
+            let problems = policy.problems();
+            assert!(
+                problems.len() == 1 && problems[0].contains(word),
+                "{problems:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn runs_of_many_processes_do_not_come_together() {
+        let policy = PurgePolicy::default();
+        for _ in 0..200 {
+            let (first, next) = (policy.first_wait(), policy.next_wait());
+            assert!((6..=12).contains(&first.as_secs()), "{first:?}");
+            assert!((54..=66).contains(&next.as_secs()), "{next:?}");
+        }
+    }
+}

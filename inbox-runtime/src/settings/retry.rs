@@ -1,0 +1,144 @@
+//! The delays between the attempts of a message.
+
+use std::time::Duration;
+
+use inbox_core::RetryDelays;
+
+use crate::backoff;
+
+/// Sets the delays between the attempts of a message.
+///
+/// The first five delays equal the [first delay](Self::first_delay). After that, a delay is about a quarter of the time that
+/// the message has spent failing, up to the [maximum](Self::max_delay). So after a two-minute outage, messages run again within
+/// about 30 seconds. Jitter adds up to 25% to each delay, so that messages that failed together do not return together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetryPolicy {
+    pub(crate) first: Duration,
+    pub(crate) max_delay: Duration,
+    pub(crate) max_delay_in_memory: Duration,
+    pub(crate) transient_runs: u32,
+}
+
+impl Default for RetryPolicy {
+    fn default() -> Self {
+        Self {
+            first: Duration::from_secs(1),
+            max_delay: Duration::from_secs(5 * 60),
+            max_delay_in_memory: Duration::from_secs(1),
+            transient_runs: 5,
+        }
+    }
+}
+
+impl RetryPolicy {
+    /// The longest delay that a policy may have.
+    pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    /// The delay after the first failure of a handler (default 1 s).
+    #[must_use]
+    pub const fn first_delay(mut self, delay: Duration) -> Self {
+        self.first = delay;
+        self
+    }
+
+    /// Sets the maximum delay after a handler failure. Defaults to 5 minutes.
+    #[must_use]
+    pub const fn max_delay(mut self, delay: Duration) -> Self {
+        self.max_delay = delay;
+        self
+    }
+
+    /// Sets the maximum delay that a failed message spends in memory if its broker cannot delay redeliveries.
+    ///
+    /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, it is parked in
+    /// `inbox_messages` and acknowledged. Defaults to 1 second.
+    #[must_use]
+    pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
+        self.max_delay_in_memory = delay;
+        self
+    }
+
+    /// How often a handler is run in quick succession when it meets conflicts: a serialization failure, a deadlock, a
+    /// busy database (default 5, at least 1). Then its message waits at least the first delay. No attempt is counted.
+    #[must_use]
+    pub const fn transient_runs(mut self, runs: u32) -> Self {
+        self.transient_runs = runs;
+        self
+    }
+
+    /// What contradicts itself.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if self.first.is_zero() || self.first > self.max_delay {
+            problems.push(format!(
+                "the first retry delay of {:?} must be above zero and at most the maximum of {:?}",
+                self.first, self.max_delay
+            ));
+        }
+        if self.max_delay > Self::DAY {
+            problems.push(format!(
+                "the maximum retry delay of {:?} is more than a day",
+                self.max_delay
+            ));
+        }
+        if self.transient_runs == 0 {
+            problems.push(
+                "transient_runs(0): a handler is run at least once; give 1 or more".to_owned(),
+            );
+        }
+        problems
+    }
+
+    /// The policy of one handler, whose own delays come first.
+    pub(crate) fn of_handler(mut self, delays: RetryDelays) -> Self {
+        self.first = delays.first.unwrap_or(self.first);
+        self.max_delay = delays.max_delay.unwrap_or(self.max_delay);
+        self
+    }
+
+    /// The delay after the n-th counted failure of a handler.
+    pub(crate) fn after_failure(&self, failures: u32) -> Duration {
+        backoff::gradual(self.first, self.max_delay, failures)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_is_about_a_quarter_of_the_time_spent_failing() {
+        let policy = RetryPolicy::default().first_delay(Duration::from_millis(200));
+        let mut spent = Duration::ZERO;
+        for n in 1..=30 {
+            let (delay, quarter) = (policy.after_failure(n), policy.first.max(spent / 4));
+            assert!(delay >= policy.first, "{n}: {delay:?}");
+            let ratio = delay.div_duration_f64(quarter);
+            assert!(
+                (0.79..=1.26).contains(&ratio),
+                "{n}: {delay:?} after {spent:?}"
+            );
+            spent += delay;
+        }
+        assert_eq!(policy.after_failure(u32::MAX), policy.max_delay);
+        assert!(
+            (0..200)
+                .map(|_| policy.after_failure(3))
+                .collect::<std::collections::HashSet<_>>()
+                .len()
+                > 100
+        );
+    }
+
+    #[test]
+    fn what_a_handler_does_not_say_is_the_builders() {
+        let policy = RetryPolicy::default()
+            .first_delay(Duration::from_secs(2))
+            .transient_runs(7);
+        assert_eq!(policy.of_handler(RetryDelays::new()), policy);
+        let own = policy.of_handler(RetryDelays::new().first(Duration::from_millis(200)));
+        assert_eq!(own, policy.first_delay(Duration::from_millis(200)));
+        let own = policy.of_handler(RetryDelays::new().max_delay(Duration::from_secs(9)));
+        assert_eq!(own, policy.max_delay(Duration::from_secs(9)));
+    }
+}

@@ -1,0 +1,135 @@
+//! What waits to be stored for one consumer, in order of arrival.
+//!
+//! A message that the database did not take stays in its place, and holds up its own aggregate only.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use inbox_core::MessageId;
+
+use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
+use crate::db::{Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, Received, WaitingMessage};
+use crate::dispatch::{Job, Status, Subscriber};
+use crate::process::Invalid;
+
+/// Where a message goes in the table.
+pub(super) struct Place<Db: InboxDatabase> {
+    pub(super) subscriber: Arc<Subscriber<Db>>,
+    pub(super) id: MessageId,
+    pub(super) aggregate: Option<Aggregate>,
+    pub(super) not_before: Option<SystemTime>,
+}
+
+impl<Db: InboxDatabase> Place<Db> {
+    pub(super) fn key(&self) -> ClaimKey<'_> {
+        ClaimKey {
+            consumer: self.subscriber.handler.consumer.as_str(),
+            message_id: self.id.as_str(),
+        }
+    }
+
+    pub(super) fn of(job: &Job<Db>) -> Result<Self, Invalid> {
+        let subscriber = job.subscriber.clone();
+        let subscriber =
+            subscriber.map_err(|_| Invalid::NoHandler("no handler stores it".to_owned()))?;
+        let handler = &subscriber.handler;
+        let id = job.id(handler.spec.id).map_err(Invalid::NoId)?;
+        let key = job.route.ordering_key(&job.envelope, &subscriber);
+        if let (Some(by), None) = (handler.spec.order_by, &key) {
+            let text = format!(
+                "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
+                 producer or the option, or replay it to run it outside any order"
+            );
+            return Err(Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text));
+        }
+        let not_before = handler
+            .spec
+            .not_before
+            .map_or(Ok(None), |place| job.envelope.not_before(place));
+        Ok(Self {
+            not_before: not_before.map_err(|why| {
+                Invalid::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
+            })?,
+            aggregate: key.as_deref().map(Aggregate::new),
+            subscriber,
+            id,
+        })
+    }
+}
+
+pub(super) struct Arrival<Db: InboxDatabase> {
+    pub(super) job: Job<Db>,
+    pub(super) place: Place<Db>,
+}
+
+impl<Db: InboxDatabase> Arrival<Db> {
+    pub(super) fn received(&self) -> Received<'_> {
+        Received {
+            message: WaitingMessage {
+                key: self.place.key(),
+                source: &self.job.route.source,
+                envelope: &self.job.envelope,
+            },
+            aggregate: self.place.aggregate.as_ref(),
+            not_before: self.place.not_before,
+        }
+    }
+}
+
+pub(super) struct Arrivals<Db: InboxDatabase>(Vec<Arrival<Db>>);
+
+impl<Db: InboxDatabase> Arrivals<Db> {
+    pub(super) const fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    pub(super) fn push(&mut self, mut job: Job<Db>, place: Place<Db>) {
+        // No handler runs here, so a redelivery need not be alone.
+        job.group_limit = None;
+        self.0.push(Arrival { job, place });
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns what is left of a batch.
+    pub(super) fn put_back(&mut self, batch: Vec<Arrival<Db>>) {
+        self.0.splice(..0, batch);
+    }
+
+    /// The next messages, with different ids. Empty if none is due.
+    pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
+        self.0.retain(|arrival| !arrival.job.is_revoked());
+        let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
+        let (mut most, mut bytes) = (None, 0);
+        let joins = |Arrival { job, place }: &mut Arrival<Db>| {
+            let may_go =
+                job.check_due() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
+            let fits = may_go
+                && ids.len() < *most.get_or_insert(job.group_limit.unwrap_or(MOST_PER_INSERT))
+                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MOST_BYTES_PER_INSERT);
+            if fits {
+                bytes += job.envelope.payload.len();
+            } else {
+                held_up.extend(job.ordering_key);
+            }
+            fits && ids.insert(place.id.clone())
+        };
+        self.0.extract_if(.., joins).collect()
+    }
+
+    /// When a message that was not taken is tried again.
+    pub(super) fn next_try(&self) -> Option<Instant> {
+        let until = |arrival: &Arrival<Db>| match arrival.job.status {
+            Status::Waiting { until, .. } => Some(until),
+            _ => None,
+        };
+        self.0.iter().filter_map(until).min()
+    }
+
+    pub(super) fn into_jobs(self) -> impl Iterator<Item = Job<Db>> {
+        self.0.into_iter().map(|arrival| arrival.job)
+    }
+}

@@ -1,0 +1,106 @@
+//! Makes a delivery of a leased message.
+
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Capabilities, Delivery, Envelope, MessageId};
+
+use super::leases::Leases;
+use crate::db::{InboxDatabase, LeasedMessage};
+use crate::dispatch::{Dispatcher, Prefetch, Route, enqueue};
+use crate::observe::Step;
+use crate::process::LeasedRow;
+
+pub(super) struct Deliverer<Db: InboxDatabase> {
+    /// By the source that delivered a message first.
+    routes: HashMap<String, Arc<Route<Db>>>,
+    /// For sources that this process does not have.
+    any_source: Route<Db>,
+    /// Only counts: the windows of the leases are the bound.
+    unsettled: Prefetch,
+}
+
+impl<Db: InboxDatabase> Deliverer<Db> {
+    pub(super) fn new<'r>(
+        routes: impl Iterator<Item = &'r Route<Db>>,
+        any_source: &Route<Db>,
+    ) -> Self {
+        // The row itself waits, however long, and nobody counts.
+        let capabilities = Capabilities::new()
+            .max_delay(Duration::MAX)
+            .counts_nacks(false);
+        let routes = routes.map(|route| Arc::new(route.with(capabilities.clone())));
+        Self {
+            routes: routes.map(|route| (route.source.clone(), route)).collect(),
+            any_source: any_source.with(capabilities),
+            unsettled: Prefetch::new(NonZeroUsize::MAX),
+        }
+    }
+
+    pub(super) async fn deliver(
+        &mut self,
+        dispatcher: &Dispatcher<Db>,
+        leases: &Arc<Leases<Db>>,
+        lane: usize,
+        message: LeasedMessage,
+    ) {
+        let Some(slot) = self.unsettled.slot().await else {
+            return;
+        };
+        dispatcher
+            .cx
+            .hook
+            .reach(Step::AfterLease, &message.message_id);
+        let only_for = message.only_for().map(str::to_owned);
+        let is_unidentified = message.is_unidentified();
+        let (envelope, unreadable) = match message.envelope {
+            Ok(envelope) => (envelope, None),
+            Err(error) => (
+                Envelope::new(message.payload).id(&message.message_id),
+                Some(format!("{error}; row {}", message.lease.row)),
+            ),
+        };
+        let backlog = &dispatcher.backlog.lanes[lane];
+        let consumer = backlog.consumer.as_ref();
+        let row = Arc::new(LeasedRow {
+            consumer: consumer.map(ToString::to_string),
+            only_for: only_for.filter(|_| consumer.is_none()),
+            id: consumer.and(MessageId::new(&message.message_id).ok()),
+            lease: message.lease,
+            // Either may be of the other mode, during a rolling update.
+            is_kept: message.age.is_some() || backlog.is_stored,
+            is_unidentified: is_unidentified && consumer.is_none(),
+            is_done: false.into(),
+            aggregate: message.aggregate,
+            lost_leases: message.lost_leases,
+            age: message.age,
+            waited: message.waited,
+            unreadable,
+        });
+        let route = self
+            .routes
+            .entry(message.source)
+            .or_insert_with_key(|source| {
+                Arc::new(Route {
+                    source: source.clone(),
+                    ..self.any_source.clone()
+                })
+            });
+        let token = leases.add(lane, Arc::clone(&row));
+        let delivery = Delivery::new(envelope, token).redelivered(row.lost_leases > 0);
+        enqueue(
+            dispatcher,
+            route,
+            delivery,
+            Arc::<Leases<Db>>::clone(leases),
+            slot,
+            Some(row),
+        );
+    }
+
+    pub(super) async fn all_settled(&self) {
+        self.unsettled.all_settled().await;
+    }
+}

@@ -1,0 +1,326 @@
+//! The one task that writes leases. In each round it ends, renews, reaps, passes turns on, and leases.
+//!
+//! A round may be dropped at any await: what it has not written is written by the next one, or left to the reaper.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::{Disposition, Isolation};
+
+use super::deliver::Deliverer;
+use super::leases::Leases;
+use crate::backoff;
+use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::db::{FailureText, InboxDatabase, Lease, LeaseTerms, Session, TransactionOptions, Turn};
+use crate::dispatch::{Dispatcher, Route};
+use crate::process::LeasedRow;
+
+/// How long a round waits for a lock, and a verdict for a row that was locked. Renewals wait meanwhile.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+pub(crate) struct Leaser<Db: InboxDatabase> {
+    dispatcher: Arc<Dispatcher<Db>>,
+    leases: Arc<Leases<Db>>,
+    deliverer: Deliverer<Db>,
+    /// What this process is called in the rows that it leases.
+    name: String,
+    begin: Arc<str>,
+    /// Kept between rounds in stored mode, so that renewals seldom depend on a busy pool.
+    session: Option<Session<Db>>,
+    release_at: Option<Instant>,
+    unwritten: Vec<(Lease, Write)>,
+    /// By consumer.
+    turns: BTreeMap<String, Vec<Turn>>,
+    renewed_at: Instant,
+}
+
+/// What a verdict does to its row.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Write {
+    MarkDone,
+    Remove,
+    Release(Option<Duration>),
+}
+
+impl<Db: InboxDatabase> Leaser<Db> {
+    pub(crate) fn new<'r>(
+        dispatcher: Arc<Dispatcher<Db>>,
+        routes: impl Iterator<Item = &'r Route<Db>>,
+        any_source: &Route<Db>,
+    ) -> Self {
+        Self {
+            leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
+            deliverer: Deliverer::new(routes, any_source),
+            name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
+            begin: dispatcher.cx.layout.begin_text(&TransactionOptions {
+                isolation: Isolation::ReadCommitted,
+                claim_timeout: PATIENCE,
+                idle_limit: STATEMENT_LIMIT,
+            }),
+            session: None,
+            release_at: None,
+            unwritten: Vec::new(),
+            turns: BTreeMap::new(),
+            renewed_at: Instant::now(),
+            dispatcher,
+        }
+    }
+
+    /// Runs until the shutdown, and then until every lease is settled.
+    pub(crate) async fn run(mut self) {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let serving = async {
+            let mut failures = 0;
+            while self.wait_for_work().await {
+                self.try_round(&mut failures).await;
+            }
+        };
+        dispatcher.cx.cut_off.run_until_cancelled(serving).await;
+        self.deliverer.all_settled().await;
+        let ending = async {
+            while self.leases.write_at().is_some() || !self.unwritten.is_empty() {
+                self.try_round(&mut 0).await;
+                let pause = dispatcher
+                    .cx
+                    .cut_off
+                    .run_until_cancelled(tokio::time::sleep(PATIENCE));
+                if self.unwritten.is_empty() || pause.await.is_none() {
+                    break;
+                }
+            }
+            if let Some(session) = self.session.take() {
+                session.release().await;
+            }
+        };
+        let _ = tokio::time::timeout(STATEMENT_LIMIT, ending).await;
+    }
+
+    /// `false`: the shutdown has come, and no lease is left.
+    async fn wait_for_work(&mut self) -> bool {
+        let (stop, backlog) = (&self.dispatcher.cx.stop, &self.dispatcher.backlog);
+        let deliverer = &self.deliverer;
+        let rewrite_at = (!self.unwritten.is_empty()).then(|| Instant::now() + PATIENCE);
+        loop {
+            let times = [self.leases.write_at(), self.renew_at(), rewrite_at];
+            let (next, now) = (times.into_iter().flatten().min(), Instant::now());
+            let mut lanes = backlog.lanes.iter().enumerate();
+            let has_work = backlog.has_stale.is_raised()
+                || lanes.any(|(number, lane)| {
+                    lane.is_due.is_raised() && self.leases.wanted(number) > 0
+                });
+            if (has_work && !stop.is_cancelled()) || next.is_some_and(|next| next <= now) {
+                return true;
+            }
+            tokio::select! {
+                () = backlog.news.notified() => {}
+                () = tokio::time::sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
+                () = async { stop.cancelled().await; deliverer.all_settled().await } => return false,
+            }
+        }
+    }
+
+    /// Early enough for one renewal to fail.
+    fn renew_at(&self) -> Option<Instant> {
+        (!self.leases.is_empty()).then(|| self.renewed_at + self.dispatcher.cx.settings.lease / 3)
+    }
+
+    async fn try_round(&mut self, failures: &mut u32) {
+        let turn = self.dispatcher.cx.turn_to_write().await;
+        let round = self.round().await;
+        drop(turn);
+        let Err(error) = round else {
+            *failures = 0;
+            return;
+        };
+        let (what, text) = ("leases cannot be written", FailureText::of_error(&error));
+        match Db::classify(&error) {
+            ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
+            ErrorClass::Outage | ErrorClass::Connection => {
+                tracing::warn!(error = text.as_str(), "{what}; trying again")
+            }
+            _ => self.dispatcher.cx.monitor.report_fault(what, text.as_str()),
+        }
+        *failures = failures.saturating_add(1);
+        tokio::time::sleep(backoff::reconnect(*failures).min(PATIENCE * 2)).await;
+        // The round may have taken a flag without doing its work.
+        self.dispatcher.backlog.scheduled.notify_one();
+    }
+
+    async fn round(&mut self) -> sqlx::Result<()> {
+        self.leases.shed();
+        for (row, verdict) in self.leases.take_verdicts() {
+            self.note(&row, verdict);
+        }
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => {
+                self.release_at = release_at(&self.dispatcher.cx.pool);
+                self.dispatcher.cx.open_session().await?
+            }
+        };
+        // First, so that after a standstill this process does not reap its own leases.
+        limited(
+            STATEMENT_LIMIT,
+            "renewing leases",
+            self.end_and_renew(&mut session),
+        )
+        .await?;
+        if self.dispatcher.backlog.has_stale.take() {
+            let reaped = limited(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
+            unless_busy(reaped, &mut session).await?;
+        }
+        while let Some((consumer, turns)) = self.turns.pop_first() {
+            let passing = self.pass_on(&mut session, &consumer, &turns);
+            let passed = limited(STATEMENT_LIMIT, "advancing aggregates", passing).await;
+            unless_busy(passed, &mut session).await?;
+        }
+        for lane in 0..self.dispatcher.backlog.lanes.len() {
+            limited(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
+        }
+        if self.dispatcher.backlog.has_stored()
+            && self.release_at.is_none_or(|at| at > Instant::now())
+        {
+            // Or MySQL would close it for the idle limit of its last transaction.
+            limited(STATEMENT_LIMIT, "the clean-up", session.clean_up()).await?;
+            self.session = Some(session);
+        } else {
+            let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, row: &LeasedRow, verdict: Disposition) {
+        let write = match verdict {
+            Disposition::Nack { delay } => Some(Write::Release(delay)),
+            _ if row.is_done.load(Relaxed) => None,
+            // A dead letter has ended its lease already, and stays as it is.
+            _ if row.is_kept => Some(Write::MarkDone),
+            _ => Some(Write::Remove),
+        };
+        self.unwritten.extend(write.map(|write| (row.lease, write)));
+        if let (Disposition::Ack, Some(consumer), Some(aggregate)) =
+            (verdict, row.consumer.clone(), row.aggregate.clone())
+        {
+            let row = row.lease.row;
+            self.turns
+                .entry(consumer)
+                .or_default()
+                .push(Turn { row, aggregate });
+        }
+    }
+
+    /// Writing a verdict twice does nothing: its lease is over.
+    async fn end_and_renew(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
+        let now = Instant::now();
+        let renews = self.renew_at().is_some_and(|at| at <= now);
+        if self.unwritten.is_empty() && !renews {
+            return Ok(());
+        }
+        session.begin(&self.begin).await?;
+        let (mut rows, mut leases) = (session.messages(), self.leases.all());
+        if renews {
+            rows.renew(&leases, self.dispatcher.cx.settings.lease)
+                .await?;
+        }
+        let mut alike = BTreeMap::<_, Vec<_>>::new();
+        for &(lease, write) in &self.unwritten {
+            alike.entry(write).or_default().push(lease);
+            leases.push(lease);
+        }
+        for (write, leases) in &alike {
+            match *write {
+                Write::MarkDone => rows.mark_done(leases).await?,
+                Write::Remove => rows.remove(leases).await?,
+                Write::Release(delay) => rows.release(leases, delay).await?,
+            }
+        }
+        let held = rows.still_held(&leases).await?;
+        session.commit().await?;
+        self.leases.keep_only(&held);
+        self.unwritten
+            .retain(|(lease, _)| held.contains(&lease.row));
+        if renews {
+            self.renewed_at = now;
+        }
+        if alike.keys().any(|write| matches!(write, Write::Release(_))) {
+            self.dispatcher.backlog.scheduled.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Does what processes that are gone have left undone, for any consumer.
+    async fn reap(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
+        session.begin(&self.begin).await?;
+        let leases = session.messages().reap().await?;
+        let forgotten = session.messages().forgotten_turns().await?;
+        session.commit().await?;
+        if leases > 0 {
+            tracing::warn!(
+                leases,
+                "leases have run out; their messages are tried again"
+            );
+            self.dispatcher.backlog.scheduled.notify_one();
+        }
+        for (consumer, turn) in forgotten {
+            self.turns.entry(consumer).or_default().push(turn);
+        }
+        Ok(())
+    }
+
+    async fn pass_on(
+        &mut self,
+        session: &mut Session<Db>,
+        consumer: &str,
+        turns: &[Turn],
+    ) -> sqlx::Result<()> {
+        session.begin(&self.begin).await?;
+        session.messages().pass_on(consumer, turns).await?;
+        session.commit().await?;
+        self.dispatcher.backlog.note_due(consumer);
+        Ok(())
+    }
+
+    async fn lease(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
+        let (dispatcher, most) = (&self.dispatcher, self.leases.wanted(lane));
+        let backlog = &dispatcher.backlog.lanes[lane];
+        if most == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
+            return Ok(());
+        }
+        if self.leases.is_empty() {
+            self.renewed_at = Instant::now();
+        }
+        let terms = LeaseTerms {
+            begin: &self.begin,
+            consumer: backlog.name(),
+            worker: &self.name,
+            duration: dispatcher.cx.settings.lease,
+            most,
+        };
+        let leased = session.lease(&terms).await?;
+        if leased.len() == most {
+            backlog.is_due.raise();
+        }
+        for message in leased {
+            self.deliverer
+                .deliver(dispatcher, &self.leases, lane, message)
+                .await;
+        }
+        Ok(())
+    }
+}
+
+/// Work that did not get its lock is left for later: a poll finds it again.
+async fn unless_busy<Db: InboxDatabase>(
+    done: sqlx::Result<()>,
+    session: &mut Session<Db>,
+) -> sqlx::Result<()> {
+    match done {
+        Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+            limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await
+        }
+        done => done,
+    }
+}

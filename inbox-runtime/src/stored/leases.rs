@@ -1,0 +1,187 @@
+//! The leases that this process holds. Workers settle them here without waiting, and the leaser writes that down.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use inbox_core::{Disposition, Settle, SettleError, SettleToken};
+
+use super::window::Window;
+use crate::db::{InboxDatabase, Lease};
+use crate::dispatch::Dispatcher;
+use crate::process::LeasedRow;
+
+/// While the workers have enough to do, a verdict waits so long for others to be written with it.
+const GATHER: Duration = Duration::from_millis(20);
+
+pub(super) struct Leases<Db: InboxDatabase> {
+    dispatcher: Arc<Dispatcher<Db>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the numbers of their tokens. A row can be here twice: with a lease that was lost, and with a new one.
+    held: BTreeMap<u64, Held>,
+    last_token: u64,
+    /// One for each lane.
+    windows: Vec<Window>,
+    verdicts: Vec<(Arc<LeasedRow>, Disposition)>,
+    write_at: Option<Instant>,
+}
+
+struct Held {
+    row: Arc<LeasedRow>,
+    lane: usize,
+    since: Instant,
+    /// Whether a worker has turned to it.
+    is_started: bool,
+    is_lost: bool,
+}
+
+impl State {
+    fn remove(&mut self, token: &SettleToken) -> Option<Held> {
+        let held = self.held.remove(&token.number())?;
+        self.windows[held.lane].leave(held.since.elapsed());
+        Some(held)
+    }
+}
+
+impl<Db: InboxDatabase> Leases<Db> {
+    pub(super) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
+        let lanes = dispatcher.backlog.lanes.iter();
+        let windows = lanes
+            .map(|lane| Window::new(lane.appetite, dispatcher.prefetch.get()))
+            .collect();
+        Self {
+            dispatcher,
+            state: Mutex::new(State {
+                windows,
+                ..State::default()
+            }),
+        }
+    }
+
+    pub(super) fn add(&self, lane: usize, row: Arc<LeasedRow>) -> SettleToken {
+        let state = &mut *self.lock();
+        if row.lost_leases > 0 {
+            state
+                .held
+                .values_mut()
+                .for_each(|earlier| earlier.is_lost |= earlier.row.lease.row == row.lease.row);
+        }
+        state.last_token += 1;
+        state.windows[lane].enter();
+        let held = Held {
+            row,
+            lane,
+            since: Instant::now(),
+            is_started: false,
+            is_lost: false,
+        };
+        state.held.insert(state.last_token, held);
+        SettleToken::new(state.last_token)
+    }
+
+    /// How many messages a lane should get now.
+    pub(super) fn wanted(&self, lane: usize) -> usize {
+        self.lock().windows[lane].wanted()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().held.is_empty()
+    }
+
+    pub(super) fn all(&self) -> Vec<Lease> {
+        self.lock()
+            .held
+            .values()
+            .map(|held| held.row.lease)
+            .collect()
+    }
+
+    /// Messages of other rows are not started any more.
+    pub(super) fn keep_only(&self, rows: &[i64]) {
+        for held in self.lock().held.values_mut() {
+            held.is_lost |= !rows.contains(&held.row.lease.row);
+        }
+    }
+
+    /// Hands back what was leased while messages were fast and still waits, the newest first. Its jobs are void.
+    pub(super) fn shed(&self) {
+        let mut state = self.lock();
+        let waiting = state.held.iter().rev().filter(|(_, held)| !held.is_started);
+        let waiting: Vec<_> = waiting
+            .map(|(number, held)| (*number, held.lane, held.since))
+            .collect();
+        for (number, lane, since) in waiting {
+            if state.windows[lane].hoards(since.elapsed())
+                && let Some(held) = state.remove(&SettleToken::new(number))
+            {
+                state.windows[lane].close();
+                state
+                    .verdicts
+                    .push((held.row, Disposition::Nack { delay: None }));
+            }
+        }
+    }
+
+    /// When the verdicts should be written, if there are any.
+    pub(super) fn write_at(&self) -> Option<Instant> {
+        self.lock().write_at
+    }
+
+    pub(super) fn take_verdicts(&self) -> Vec<(Arc<LeasedRow>, Disposition)> {
+        let mut state = self.lock();
+        state.write_at = None;
+        std::mem::take(&mut state.verdicts)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait]
+impl<Db: InboxDatabase> Settle for Leases<Db> {
+    async fn settle(
+        &self,
+        verdicts: Vec<(SettleToken, Disposition)>,
+    ) -> Vec<Result<(), SettleError>> {
+        let (mut state, now) = (self.lock(), Instant::now());
+        for (token, verdict) in &verdicts {
+            let Some(Held { row, lane, .. }) = state.remove(token) else {
+                continue;
+            };
+            let before = state.write_at;
+            if *verdict != Disposition::Ack || !row.is_done.load(Relaxed) || row.aggregate.is_some()
+            {
+                state.verdicts.push((row, *verdict));
+                state.write_at.get_or_insert(now + GATHER);
+            }
+            let is_hungry = state.windows[lane].wanted() > 0;
+            if is_hungry {
+                state.write_at = state.write_at.and(Some(now));
+            }
+            if is_hungry || state.write_at != before {
+                self.dispatcher.backlog.news.notify_one();
+            }
+        }
+        verdicts.iter().map(|_| Ok(())).collect()
+    }
+
+    fn is_revoked(&self, token: &SettleToken) -> bool {
+        let mut state = self.lock();
+        let is_lost = state.held.get_mut(&token.number()).is_none_or(|held| {
+            held.is_started = true;
+            held.is_lost
+        });
+        // What is void is never settled.
+        if is_lost && state.remove(token).is_some() {
+            self.dispatcher.backlog.news.notify_one();
+        }
+        is_lost
+    }
+}

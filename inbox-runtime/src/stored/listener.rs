@@ -1,0 +1,45 @@
+//! Hears of messages that other processes have stored or published.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::backoff;
+use crate::db::{Heard, InboxDatabase};
+use crate::dispatch::Dispatcher;
+
+/// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
+const LIFETIME: Duration = Duration::from_mins(3);
+
+/// Runs until the shutdown.
+pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
+    let mut failures = 0_u32;
+    while !dispatcher.cx.stop.is_cancelled() {
+        let listening = Db::listen(
+            &dispatcher.cx.pool,
+            dispatcher.cx.layout.statements(),
+            |heard| match heard {
+                Heard::Stored(consumer) => dispatcher.backlog.note_due(consumer),
+                Heard::Published => dispatcher.cx.published.notify_one(),
+                // A poll finds what came while nobody listened.
+                Heard::Listening => {
+                    failures = 0;
+                    dispatcher.backlog.scheduled.notify_one();
+                    dispatcher.cx.published.notify_one();
+                }
+            },
+        );
+        if let Some(Ok(lost)) = dispatcher
+            .cx
+            .unless_stopped(tokio::time::timeout(LIFETIME, listening))
+            .await
+        {
+            failures = failures.saturating_add(1);
+            tracing::warn!(
+                failures,
+                error = lost.err().map(tracing::field::display),
+                "notifications cannot be received; polling goes on while that is tried again"
+            );
+            dispatcher.cx.pause(backoff::reconnect(failures)).await;
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Messages that wait in the database: stored, parked and replayed ones.
+//!
+//! In stored mode, `store.rs` inserts each delivery and acks it after the commit. From then on the database is one more
+//! source, and a lease stands for a delivery. If the process dies, the lease expires and the message is delivered again.
+//!
+//! ```text
+//! poller, listener, store ──── "due" ─► leaser ── deliver ─► dispatch
+//!                                         ▲                     │
+//!                                         └──── leases ◄─ ack or nack
+//! ```
+
+mod arrivals;
+mod deliver;
+mod leaser;
+mod leases;
+mod listener;
+mod poller;
+mod store;
+mod window;
+
+pub(crate) use leaser::Leaser;
+pub(crate) use listener::listen;
+pub(crate) use poller::Poller;
+pub(crate) use store::run_store;

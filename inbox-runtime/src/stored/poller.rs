@@ -1,0 +1,119 @@
+//! Asks the database what is due, and what time it is. With nothing to do that is one statement, which locks nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::__private::ErrorClass;
+use inbox_core::ConsumerName;
+
+use crate::backoff;
+use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::db::{InboxDatabase, StoredRows};
+use crate::dispatch::Dispatcher;
+use crate::observe::Clock;
+
+/// The shortest pause between two polls.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+
+pub(crate) struct Poller<Db: InboxDatabase> {
+    dispatcher: Arc<Dispatcher<Db>>,
+    /// One for each lane.
+    consumers: Vec<Option<ConsumerName>>,
+    /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
+    redated: Option<u64>,
+}
+
+impl<Db: InboxDatabase> Poller<Db> {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
+        Self {
+            consumers: dispatcher
+                .backlog
+                .lanes
+                .iter()
+                .map(|lane| lane.consumer.clone())
+                .collect(),
+            dispatcher,
+            redated: None,
+        }
+    }
+
+    /// Runs until the shutdown. A poll that it interrupts loses nothing.
+    pub(crate) async fn run(mut self) {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let mut failures = 0_u32;
+        while let Some(polled) = dispatcher
+            .cx
+            .unless_stopped(limited(STATEMENT_LIMIT, "the poll", self.poll()))
+            .await
+        {
+            let pause = match polled {
+                Ok(next) => {
+                    failures = 0;
+                    dispatcher.cx.monitor.database().record_up();
+                    next.min(dispatcher.cx.settings.poll_interval)
+                }
+                // SQLite's one writer is busy.
+                Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+                    dispatcher.cx.settings.poll_interval
+                }
+                Err(error) => {
+                    failures = failures.saturating_add(1);
+                    dispatcher.cx.monitor.database().record_down(&error);
+                    tracing::warn!(
+                        failures,
+                        error = &error as &dyn std::error::Error,
+                        "the messages that wait in the database cannot be read; trying again"
+                    );
+                    backoff::reconnect(failures)
+                }
+            };
+            dispatcher.cx.pause(SHORTEST_PAUSE).await;
+            tokio::select! {
+                _ = dispatcher.cx.pause(pause.saturating_sub(SHORTEST_PAUSE)) => {}
+                () = dispatcher.backlog.scheduled.notified() => {}
+            }
+        }
+    }
+
+    /// Notes what is due, and returns how long until more is.
+    async fn poll(&mut self) -> sqlx::Result<Duration> {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let lanes = &dispatcher.backlog.lanes;
+        let mut conn = ClosedUnlessDone::new(dispatcher.cx.pool.acquire().await?);
+        let mut rows = StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.layout.statements());
+        let found = rows.poll(&self.consumers).await?;
+        dispatcher.cx.clock.note(found.now);
+        for (lane, _) in lanes
+            .iter()
+            .zip(found.are_due)
+            .filter(|(_, is_due)| *is_due)
+        {
+            dispatcher.backlog.note_due(lane.name());
+        }
+        if found.has_stale {
+            dispatcher.backlog.note_stale();
+        }
+        let may_have_changed = self.redate(&mut rows).await?;
+        conn.done();
+        let at_once = may_have_changed.then_some(Duration::ZERO);
+        Ok(at_once.or(found.next_due).unwrap_or(Duration::MAX))
+    }
+
+    /// Corrects dates after a jump of the clock, a part with each poll. Returns whether there was one.
+    async fn redate(&mut self, rows: &mut StoredRows<'_, Db>) -> sqlx::Result<bool> {
+        let jumps = Some(self.dispatcher.cx.clock.jumps());
+        let has_jumped = self.redated != jumps;
+        if has_jumped
+            && !rows
+                .redate(
+                    &self.consumers,
+                    Clock::TOLERANCE,
+                    self.dispatcher.cx.settings.lease,
+                )
+                .await?
+        {
+            self.redated = jumps;
+        }
+        Ok(has_jumped)
+    }
+}

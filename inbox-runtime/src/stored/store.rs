@@ -1,0 +1,209 @@
+//! Stores whatever waits, in one transaction for each consumer.
+//!
+//! The task is never dropped. After a crash the broker delivers again what was not acked, and what was committed is
+//! known then.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use inbox_core::__private::ErrorClass;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::arrivals::{Arrival, Arrivals, Place};
+use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
+use crate::db::{Aggregate, InboxDatabase, Known, Session};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::{Job, Settler, Status, Taken};
+use crate::observe::Step;
+use crate::process::{
+    Connection, Context, Finished, Retry, dead_letter_other_payload, infrastructure, not_stored,
+};
+
+const STORING: &str = "storing the message";
+
+/// Runs until the shutdown. What is not stored by then goes to the queue, from where it is handed back.
+pub(crate) async fn run_store<Db: InboxDatabase>(
+    dispatcher: Arc<Dispatcher<Db>>,
+    mut arrivals: UnboundedReceiver<Job<Db>>,
+) {
+    let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
+    let settler = &mut Settler::new(&dispatcher);
+    let mut lines: Vec<_> = dispatcher
+        .backlog
+        .lanes
+        .iter()
+        .map(|_| Arrivals::new())
+        .collect();
+    let mut arrived = None;
+    while let Some(turn) = dispatcher
+        .cx
+        .unless_stopped(dispatcher.cx.turn_to_write())
+        .await
+    {
+        while let Some(job) = arrived.take().or_else(|| arrivals.try_recv().ok()) {
+            enqueue(settler, &mut lines, job).await;
+        }
+        // Consumers take turns, so that one whose lock is held elsewhere does not starve the others.
+        let mut may_have_more = false;
+        for line in &mut lines {
+            let mut batch = line.next_batch();
+            if !batch.is_empty() {
+                store(settler, &mut batch).await;
+                line.put_back(batch);
+                may_have_more |= !line.is_empty();
+            }
+        }
+        drop(turn);
+        if settler.conn.time_left().is_zero() {
+            settler.release().await;
+        }
+        if !may_have_more {
+            let next_try = lines.iter().filter_map(Arrivals::next_try).min();
+            arrived = dispatcher
+                .cx
+                .unless_stopped(next(settler, &mut arrivals, next_try))
+                .await
+                .flatten();
+        }
+    }
+    arrivals.close();
+    for job in lines
+        .into_iter()
+        .flat_map(Arrivals::into_jobs)
+        .chain(arrived)
+    {
+        dispatcher.queue.push(job);
+    }
+    while let Some(job) = arrivals.recv().await {
+        dispatcher.queue.push(job);
+    }
+    settler.release().await;
+}
+
+/// Waits for the next arrival, but not beyond the next try.
+async fn next<Db: InboxDatabase>(
+    settler: &mut Settler<'_, Db>,
+    arrivals: &mut UnboundedReceiver<Job<Db>>,
+    next_try: Option<Instant>,
+) -> Option<Job<Db>> {
+    let until = next_try.unwrap_or(Instant::now() + RELEASE_AFTER);
+    match tokio::time::timeout_at(until.into(), arrivals.recv()).await {
+        Ok(job) => job,
+        Err(_) if next_try.is_some() => None,
+        Err(_) => {
+            settler.release().await;
+            arrivals.recv().await
+        }
+    }
+}
+
+/// Puts a job in line, or makes a dead letter of it.
+async fn enqueue<Db: InboxDatabase>(
+    settler: &mut Settler<'_, Db>,
+    lines: &mut [Arrivals<Db>],
+    mut job: Job<Db>,
+) {
+    match Place::of(&job) {
+        Ok(place) => lines[place.subscriber.lane].push(job, place),
+        Err(why) if job.admit() => {
+            settler.settle_invalid(Taken::unowned(job), why).await;
+            settler.flush().await;
+        }
+        Err(_) => settler.settle([Taken::unowned(job)]).await,
+    }
+}
+
+/// Stores a batch, and acks and removes what is finished. A batch that fails comes again in halves.
+async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
+    let (dispatcher, count) = (settler.dispatcher, batch.len());
+    let answers = transact(&mut settler.conn, batch).await;
+    for (position, arrival) in batch.iter_mut().enumerate() {
+        let outcome = match answers.as_ref().map(|answers| answers[position]) {
+            Ok(None) => {
+                dispatcher
+                    .cx
+                    .hook
+                    .reach(Step::AfterStore, arrival.place.id.as_str());
+                if arrival.place.not_before.is_some() {
+                    dispatcher.backlog.scheduled.notify_one();
+                }
+                Ok(Finished::Stored)
+            }
+            Ok(Some(known)) if known.has_other_payload => {
+                let key = arrival.place.key();
+                dead_letter_other_payload(&mut settler.conn, &arrival.job.message(), key, known)
+                    .await
+            }
+            Ok(Some(_)) => Ok(Finished::Duplicate),
+            Err(_) if count > 1 => Err(Retry::Regroup(count.div_ceil(2))),
+            Err(retry) => Err(*retry),
+        };
+        arrival.job.inform_breaker(outcome);
+        arrival.job.record(Some(&arrival.place.id), outcome);
+    }
+    // Also for duplicates: they may be our own, of a COMMIT that got no answer.
+    if answers.is_ok() {
+        dispatcher.backlog.note_due(batch[0].place.key().consumer);
+    }
+    let finished = batch.extract_if(.., |arrival| arrival.job.status == Status::Finished);
+    let finished = Vec::from_iter(finished.map(|arrival| Taken::unowned(arrival.job)));
+    settler.settle(finished).await;
+}
+
+/// Answers `None` for each message that it has stored.
+async fn transact<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    batch: &mut [Arrival<Db>],
+) -> Result<Vec<Option<Known>>, Retry> {
+    let cx = conn.cx;
+    let mut session = conn.session().await?;
+    let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
+    let error = match limited(limit, STORING, insert(cx, &mut session, batch)).await {
+        Ok(answers) => return conn.commit(session).await.and(Ok(answers)),
+        Err(error) => error,
+    };
+    let met_a_copy = error
+        .as_database_error()
+        .is_some_and(|error| error.is_unique_violation());
+    if met_a_copy || Db::classify(&error) == ErrorClass::Transient {
+        conn.roll_back(session).await;
+        return Err(Retry::Conflict);
+    }
+    Err(match batch {
+        // The first failure may be that of a connection which was lost while it idled.
+        [alone] if alone.job.history.uncounted_tries > 0 => {
+            not_stored(cx, &alone.job.message(), STORING, &error)
+        }
+        _ => infrastructure(STORING, &error),
+    })
+}
+
+async fn insert<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    session: &mut Session<Db>,
+    batch: &[Arrival<Db>],
+) -> sqlx::Result<Vec<Option<Known>>> {
+    let consumer = batch[0].place.key().consumer;
+    let received: Vec<_> = batch.iter().map(Arrival::received).collect();
+    let keys: Vec<_> = received
+        .iter()
+        .filter_map(|one| one.aggregate.map(Aggregate::as_str))
+        .collect();
+    session.begin(&cx.begin).await?;
+    let mut rows = session.messages();
+    // A lock is a write, so this commit also flushes the claims by which it takes messages for duplicates.
+    if !keys.is_empty() || cx.settings.ack_after_flush {
+        rows.lock_order(consumer).await?;
+    }
+    let answers = rows.store(&received).await?;
+    if !keys.is_empty() {
+        rows.advance(consumer, &keys).await?;
+    }
+    if cx.settings.listen_notify && answers.contains(&None) {
+        Db::notify(rows, consumer).await?;
+    }
+    for arrival in batch {
+        cx.hook.reach(Step::BeforeStore, arrival.place.id.as_str());
+    }
+    Ok(answers)
+}

@@ -1,0 +1,329 @@
+//! A bad deploy opens the circuit breaker, and the messages are kept for the next one.
+
+use std::time::Duration;
+
+use inbox_guarantees::{
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
+};
+use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::Handler;
+use inbox_runtime::{
+    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Tables, Tx,
+    inbox_handler,
+};
+use sqlx::Sqlite;
+
+const ALL: usize = 40;
+const PREFETCH: usize = 16;
+const HOUR: Duration = Duration::from_hours(1);
+/// The default.
+const THRESHOLD: usize = 10;
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced")]
+async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlacde")]
+async fn typo(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn other_shape(_: Vec<i64>, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing", id = "payload:/renamed")]
+async fn other_id(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn rejects(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Err(HandlerError::reject("unknown currency"))
+}
+
+struct Shop {
+    sandbox: Sandbox<Sqlite>,
+    broker: MemoryBroker,
+    capabilities: Capabilities,
+    probe_interval: Duration,
+}
+
+impl Shop {
+    async fn with_orders(orders: usize) -> Self {
+        let broker = MemoryBroker::new();
+        (0..orders).for_each(|n| broker.publish("orders", order(&format!("m-{n}"))));
+        Self {
+            sandbox: Sqlite::fresh(4).await,
+            broker,
+            capabilities: Capabilities::new(),
+            probe_interval: Duration::from_millis(20),
+        }
+    }
+
+    fn builder(&self, handler: impl Handler<Db = Sqlite>) -> InboxBuilder<Sqlite> {
+        let queue = self.broker.queue("orders");
+        Inbox::builder(self.sandbox.pool.clone())
+            .source("orders", queue.behave_as(self.capabilities.clone()))
+            .register(handler)
+            .prefetch(PREFETCH)
+            .circuit_breaker(CircuitBreaker::default().probe_interval(self.probe_interval))
+            .poll_interval(Duration::from_millis(20))
+    }
+
+    async fn deploy(&self, handler: impl Handler<Db = Sqlite>) -> (Monitor, Running) {
+        let inbox = self.builder(handler).build().await.unwrap();
+        (inbox.monitor(), Running::start(inbox))
+    }
+
+    async fn until_booked(&self, orders: usize) {
+        eventually("the orders are booked", || async {
+            self.sandbox.ledger_total().await == orders as i64
+        })
+        .await;
+    }
+
+    async fn parked(&self) -> i64 {
+        Sqlite::number(&self.sandbox.pool, "SELECT count(*) FROM inbox_messages").await
+    }
+}
+
+fn open_breakers(monitor: &Monitor) -> Vec<String> {
+    let health = monitor.health();
+    [
+        health.sources_with_open_breaker,
+        health.consumers_with_open_breaker,
+    ]
+    .concat()
+}
+
+async fn until_open(monitor: &Monitor) {
+    eventually("the breaker opens", || async {
+        !open_breakers(monitor).is_empty()
+    })
+    .await;
+}
+
+/// Deploys a mistake with a breaker that never probes, then with one that does, and then the fix.
+async fn survives<H: Handler<Db = Sqlite>>(mistake: fn() -> H, reason: &str, name: &str) {
+    let mut shop = Shop::with_orders(ALL).await;
+    let quick = std::mem::replace(&mut shop.probe_interval, HOUR);
+    let (monitor, running) = shop.deploy(mistake()).await;
+    until_open(&monitor).await;
+    eventually("the prefetch is full", || async {
+        shop.broker.queue_state("orders").ready == ALL - THRESHOLD - PREFETCH
+    })
+    .await;
+    let health = monitor.health();
+    assert!(health.needs_attention() && health.is_ready(), "{health:?}");
+    assert_eq!(open_breakers(&monitor), [name]);
+    assert_eq!(
+        shop.broker.settled().len(),
+        THRESHOLD,
+        "the rest is neither acked nor nacked"
+    );
+    running.stop().await;
+
+    shop.probe_interval = quick;
+    let (_, running) = shop.deploy(mistake()).await;
+    all_acked(&shop.broker).await;
+    running.stop().await;
+    assert_eq!(shop.parked().await, (ALL - 2 * THRESHOLD) as i64);
+
+    let (_, running) = shop.deploy(charge::handler()).await;
+    shop.until_booked(ALL - 2 * THRESHOLD).await;
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await, [reason; 2 * THRESHOLD]);
+}
+
+#[tokio::test]
+async fn a_bad_deploy_dead_letters_only_a_few_messages_and_the_fix_processes_the_rest() {
+    survives(typo::handler, "unknown_type", "orders").await;
+    survives(other_shape::handler, "undecodable", "billing").await;
+    survives(other_id::handler, "invalid_id", "billing").await;
+}
+
+#[tokio::test]
+async fn rejections_never_open_it() {
+    let mut shop = Shop::with_orders(ALL).await;
+    shop.probe_interval = HOUR;
+    let (monitor, running) = shop.deploy(rejects::handler()).await;
+    all_acked(&shop.broker).await;
+    assert_eq!(open_breakers(&monitor), [""; 0]);
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await, ["rejected"; ALL]);
+}
+
+#[tokio::test]
+async fn it_can_be_switched_off() {
+    let shop = Shop::with_orders(ALL).await;
+    let builder = shop.builder(other_shape::handler()).circuit_breaker(None);
+    let running = Running::start(builder.build().await.unwrap());
+    all_acked(&shop.broker).await;
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await, ["undecodable"; ALL]);
+}
+
+#[tokio::test]
+async fn parked_probes_of_a_type_that_is_now_ignored_are_dropped() {
+    let shop = Shop::with_orders(THRESHOLD + 2).await;
+    let (_, running) = shop.deploy(typo::handler()).await;
+    all_acked(&shop.broker).await;
+    running.stop().await;
+    assert_eq!(shop.parked().await, 2);
+    let builder = shop.builder(typo::handler()).ignore(["OrderPlaced"]);
+    let running = Running::start(builder.build().await.unwrap());
+    eventually("they are dropped", || async { shop.parked().await == 0 }).await;
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
+}
+
+#[inbox_handler(consumer = "shipping")]
+async fn ship(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[tokio::test]
+async fn what_a_wrong_id_has_refused_is_replayed_for_its_consumer_alone() {
+    let shop = Shop::with_orders(2).await;
+    let (_, running) = shop.deploy(other_id::handler()).await;
+    all_acked(&shop.broker).await;
+    let letters = Admin::open(shop.sandbox.pool.clone(), &Tables::default())
+        .await
+        .unwrap()
+        .dead_letters();
+    letters.replay(1, "ada").await.unwrap();
+    eventually("it is refused again", || async {
+        shop.sandbox.dead_letters().await.len() == 3
+    })
+    .await;
+    running.stop().await;
+
+    let corrected = shop.builder(charge::handler()).register(ship::handler());
+    let running = Running::start(corrected.build().await.unwrap());
+    for number in [1, 2, 3] {
+        letters.replay(number, "ada").await.unwrap();
+    }
+    let waiting = || Sqlite::number(&shop.sandbox.pool, "SELECT count(*) FROM inbox_messages");
+    eventually("all are done", || async { waiting().await == 0 }).await;
+    running.stop().await;
+    shop.sandbox
+        .assert_stored_exactly(["m-0", "m-1"].map(String::from))
+        .await;
+}
+
+#[tokio::test]
+async fn a_forgotten_migration_opens_it_until_it_is_run() {
+    let shop = Shop::with_orders(ALL).await;
+    Sqlite::run(&shop.sandbox.pool, "ALTER TABLE ledger RENAME TO old").await;
+    let (monitor, running) = shop.deploy(charge::handler()).await;
+    until_open(&monitor).await;
+    Sqlite::run(&shop.sandbox.pool, "ALTER TABLE old RENAME TO ledger").await;
+    eventually("all are booked", || async {
+        shop.sandbox.ledger_total().await == ALL as i64
+    })
+    .await;
+    assert_eq!(open_breakers(&monitor), [""; 0]);
+    assert_eq!(monitor.total().failures, 0);
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn it_gets_past_more_bad_messages_than_the_prefetch_and_dead_letters_them_after_a_success() {
+    let shop = Shop::with_orders(0).await;
+    let (monitor, running) = shop.deploy(charge::handler()).await;
+    for (round, bad) in [4, 4, 4, THRESHOLD + 2 * PREFETCH].into_iter().enumerate() {
+        for n in 0..bad {
+            let envelope = Envelope::new("{").id(format!("bad-{round}-{n}"));
+            shop.broker
+                .publish("orders", envelope.message_type("OrderPlaced"));
+        }
+        shop.broker.publish("orders", order(&format!("m-{round}")));
+        all_acked(&shop.broker).await;
+    }
+    eventually("nothing is parked", || async { shop.parked().await == 0 }).await;
+    assert_eq!(
+        shop.sandbox.dead_letters().await,
+        ["undecodable"; 12 + THRESHOLD + 2 * PREFETCH]
+    );
+    assert_eq!(shop.sandbox.ledger_total().await, 4);
+    assert_eq!(open_breakers(&monitor), [""; 0]);
+    running.stop().await;
+}
+
+#[inbox_handler(consumer = "billing", max_attempts = 1)]
+async fn charge_once(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[tokio::test]
+async fn probes_spend_no_attempt_and_a_parked_one_can_close_it() {
+    let shop = Shop::with_orders(ALL).await;
+    let refuse =
+        "CREATE TRIGGER refuse BEFORE INSERT ON ledger BEGIN SELECT RAISE(ABORT, 'no'); END";
+    Sqlite::run(&shop.sandbox.pool, refuse).await;
+    let (_, running) = shop.deploy(charge_once::handler()).await;
+    all_acked(&shop.broker).await;
+    Sqlite::run(&shop.sandbox.pool, "DROP TRIGGER refuse").await;
+    eventually("the rest is booked", || async {
+        shop.sandbox.ledger_total().await == (ALL - THRESHOLD) as i64
+    })
+    .await;
+    running.stop().await;
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlacde", timeout = "100ms")]
+async fn quick_typo(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_open_breaker_does_not_use_up_the_deliveries_that_a_broker_allows() {
+    let mut shop = Shop::with_orders(THRESHOLD + 1).await;
+    shop.capabilities = Capabilities::new().settle_window(Duration::from_secs(2));
+    shop.probe_interval = HOUR;
+    shop.broker.limit_deliveries("orders", 8);
+    let (_, running) = shop.deploy(quick_typo::handler()).await;
+    all_acked(&shop.broker).await;
+    running.stop().await;
+    assert!(
+        shop.broker
+            .settled()
+            .iter()
+            .any(|settled| settled.disposition != Disposition::Ack)
+    );
+    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
+    assert_eq!(shop.parked().await, 1);
+}
+
+#[tokio::test]
+async fn reconnects_do_not_close_it() {
+    let mut shop = Shop::with_orders(THRESHOLD + 1).await;
+    shop.capabilities = Capabilities::new().settle_window(Duration::from_mins(30));
+    shop.probe_interval = HOUR;
+    let (monitor, running) = shop.deploy(typo::handler()).await;
+    until_open(&monitor).await;
+    for _ in 0..8 {
+        eventually("it is delivered", || async {
+            shop.broker.queue_state("orders").ready == 0
+        })
+        .await;
+        shop.broker.disconnect("orders");
+    }
+    running.stop().await;
+    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
+    assert_eq!(shop.parked().await, 0);
+}
