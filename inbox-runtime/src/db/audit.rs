@@ -2,7 +2,6 @@
 //!
 //! The row of a replay of stored messages also records the replay's position; see `stored/replay.rs`.
 
-use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use super::dialect::{Dialect, TableNames};
@@ -30,20 +29,20 @@ pub struct AuditEntry {
 }
 
 /// The audit table on one connection.
-pub struct AuditRows<'c, Db: Dialect> {
+pub(crate) struct AuditRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     tables: &'c TableNames,
 }
 
 impl<'c, Db: Dialect> AuditRows<'c, Db> {
     /// Uses the table on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self { conn, tables }
     }
 
     /// Records the start of an action, and deletes expired entries.
-    pub async fn start(&mut self, id: &str, by: &str, action: &str) -> sqlx::Result<()> {
+    pub(crate) async fn start(&mut self, id: &str, by: &str, action: &str) -> sqlx::Result<()> {
         let audit = &self.tables.audit;
         let delete = Query::<Db>::new(format!(
             "DELETE FROM {audit} WHERE started_at < {} AND replay_filter IS NULL",
@@ -59,7 +58,7 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
     }
 
     /// Records the result of an action.
-    pub async fn finish(&mut self, id: &str, result: &str) -> sqlx::Result<()> {
+    pub(crate) async fn finish(&mut self, id: &str, result: &str) -> sqlx::Result<()> {
         let update = format!(
             "UPDATE {} SET result = $3, finished_at = {} WHERE {BY_ID}",
             self.tables.audit,
@@ -70,7 +69,7 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
     }
 
     /// Returns the latest entries, newest first.
-    pub async fn latest(&mut self, limit: u32) -> sqlx::Result<Vec<AuditEntry>> {
+    pub(crate) async fn latest(&mut self, limit: u32) -> sqlx::Result<Vec<AuditEntry>> {
         let select = Query::<Db>::new(format!(
             "SELECT actor, action, result, {} FROM {} WHERE messages_table = $1 ORDER BY started_at DESC LIMIT $2",
             Db::epoch_microseconds("started_at"),
@@ -96,12 +95,4 @@ pub(super) fn by_id<'a, Db: Dialect>(
     text: String,
 ) -> Query<'a, Db> {
     Query::new(text).id(id).id(tables.plain.messages_name())
-}
-
-impl<Db: Dialect> fmt::Debug for AuditRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AuditRows")
-            .field(&self.tables.audit)
-            .finish()
-    }
 }

@@ -7,17 +7,16 @@ use sqlx::pool::PoolConnection;
 ///
 /// A driver that is dropped while BEGIN is under way need not know of the transaction, and would not roll it back.
 #[derive(Debug)]
-pub struct ClosedUnlessDone<Db: Database> {
+pub(crate) struct ClosedUnlessDone<Db: Database> {
     /// The connection.
-    pub conn: PoolConnection<Db>,
+    pub(crate) conn: PoolConnection<Db>,
     /// Whether nothing is open or under way on it.
-    pub is_done: bool,
+    pub(crate) is_done: bool,
 }
 
 impl<Db: Database> ClosedUnlessDone<Db> {
     /// Guards a connection whose work is not done yet.
-    #[must_use]
-    pub const fn new(conn: PoolConnection<Db>) -> Self {
+    pub(crate) const fn new(conn: PoolConnection<Db>) -> Self {
         Self {
             conn,
             is_done: false,
@@ -25,7 +24,7 @@ impl<Db: Database> ClosedUnlessDone<Db> {
     }
 
     /// Returns the connection to the pool.
-    pub fn done(mut self) {
+    pub(crate) fn done(mut self) {
         self.is_done = true;
     }
 }

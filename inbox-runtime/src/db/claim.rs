@@ -24,7 +24,7 @@ pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<Claimed>>>;
 
 /// How a database claims messages.
-pub trait Claiming: Sessions {
+pub(crate) trait Claiming: Sessions {
     /// Begins a transaction and inserts the claims as the first thing in it. Answers in their order.
     fn claim(
         conn: &mut Self::Connection,
@@ -125,8 +125,7 @@ pub struct ClaimKey<'a> {
 
 impl<'a> ClaimKey<'a> {
     /// The key under which the consumer of a dead letter claims it; `None` without a consumer or a usable id.
-    #[must_use]
-    pub fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
+    pub(crate) fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
         let is_usable = |id: &&str| {
             entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
         };
@@ -169,22 +168,15 @@ impl<'a> Claim<'a> {
     }
 
     /// Says whether the message came from its consumer's own row in the database, which then need not be looked for.
-    #[must_use]
-    pub const fn leased(mut self, is_leased: bool) -> Self {
+    pub(crate) const fn leased(mut self, is_leased: bool) -> Self {
         self.is_leased = is_leased;
         self
     }
 
-    /// The key.
+    /// Returns the key.
     #[must_use]
     pub const fn key(&self) -> ClaimKey<'a> {
         self.key
-    }
-
-    /// The hash of the payload.
-    #[must_use]
-    pub const fn payload_hash(&self) -> &PayloadHash {
-        &self.payload_hash
     }
 }
 
@@ -252,15 +244,13 @@ pub struct Counted {
 
 impl Counted {
     /// So many failures and starts.
-    #[must_use]
-    pub const fn new(attempts: u32, starts: u32) -> Self {
+    pub(crate) const fn new(attempts: u32, starts: u32) -> Self {
         Self { attempts, starts }
     }
 
     /// How many attempts are spent. Only a redelivery counts its start, so without a failure there was one more
     /// before it: the first delivery, which nobody saw end either.
-    #[must_use]
-    pub const fn all(self) -> u32 {
+    pub(crate) const fn all(self) -> u32 {
         match (self.attempts, self.starts) {
             (0, 0) => 0,
             (0, starts) => starts.saturating_add(1),

@@ -10,7 +10,7 @@ use super::stored::Lease;
 pub(super) const ROLL_BACK_MESSAGE: &str = "ROLLBACK TO SAVEPOINT inbox_message";
 
 /// How a database ends the work of handlers.
-pub trait Committing: Claiming {
+pub(crate) trait Committing: Claiming {
     /// Runs the fence, forgets counted failures and commits; a fence that fails prevents the COMMIT. A database may
     /// claim `next` in the same round trip.
     fn fence_and_commit(

@@ -1,6 +1,6 @@
 //! The trait that sums up what a database must be able to do.
 
-use inbox_core::{Isolation, Tables};
+use inbox_core::{Database, Isolation, Tables};
 use sqlx::Pool;
 
 use super::commit::Committing;
@@ -13,17 +13,24 @@ use super::stored::notify::Notifying;
 use super::stored::order::Advancing;
 use super::stored::receipt::Storing;
 
-/// A database that can hold an inbox.
+/// A database that can hold an inbox: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
 ///
-/// The runtime decides the order of the steps, the database their statements. All times come from the database's
-/// clock. The trait is sealed, because a wrong implementation would break the guarantee.
+/// Use it as a bound in code that is generic over the database of an [`Inbox`](crate::Inbox). Code that only uses a
+/// handler's transaction needs just [`Database`]. The trait is sealed and has no public methods.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot hold an inbox",
     label = "not a database of sqlx 0.9, or its feature of this framework is off",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
     note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
 )]
-pub trait InboxDatabase:
+#[allow(private_bounds, reason = "this seals the trait and hides its methods")]
+pub trait InboxDatabase: Database + Storage {}
+
+/// Everything that the runtime does with a database.
+///
+/// The runtime decides the order of the stages, and the database provides their statements. All times come from the
+/// database's clock.
+pub(crate) trait Storage:
     Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Retention
 {
     /// How many workers may write at once, where the database itself is the limit.

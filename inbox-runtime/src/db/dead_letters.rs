@@ -11,7 +11,7 @@ use crate::db::dead_letter::{
 };
 
 /// The table of dead letters. What changes an entry runs in the caller's transaction.
-pub trait DeadLetterStore: Dialect {
+pub(crate) trait DeadLetterStore: Dialect {
     /// Stores a dead letter; `existing` says what happens to an open entry that it has already.
     fn store_dead_letter(
         conn: &mut Self::Connection,

@@ -8,7 +8,7 @@ use super::driver::Driver;
 use super::sql::SharedSql;
 
 /// How a database spells the SQL that all of them share.
-pub trait Dialect: Driver + inbox_core::Database {
+pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// What statements are made from: the table names and settings that were resolved at start-up.
     type Statements: fmt::Debug + Send + Sync + 'static;
 
@@ -75,7 +75,7 @@ pub trait Dialect: Driver + inbox_core::Database {
 
 /// The tables, quoted and with their schema, so that no setting of a session can redirect a statement.
 #[derive(Debug)]
-pub struct TableNames {
+pub(crate) struct TableNames {
     pub(super) processed: String,
     pub(super) attempts: String,
     pub(super) dead_letters: String,

@@ -13,7 +13,7 @@ type Replies<'c, Db> =
     BoxStream<'c, sqlx::Result<Either<<Db as Database>::QueryResult, <Db as Database>::Row>>>;
 
 /// What sqlx can do for each concrete database, but not for a generic one without a long list of bounds.
-pub trait Driver: Database {
+pub(crate) trait Driver: Database {
     /// Sends one or more statements as plain text.
     fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self>;
 
@@ -92,7 +92,7 @@ enum Value<'a> {
 /// A statement and the values of its parameters `$1`, `$2`, ...
 ///
 /// The text is made of checked names and numbers only. The driver keeps it prepared, keyed by that text.
-pub struct Query<'a, Db> {
+pub(crate) struct Query<'a, Db> {
     text: String,
     values: Vec<Value<'a>>,
     is_cached: bool,

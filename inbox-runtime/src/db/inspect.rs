@@ -9,43 +9,43 @@ pub(super) const BESIDE_PAYLOAD: u64 = 1024 * 1024;
 
 /// What the runtime will ask of the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Requisites {
+pub(crate) struct Requisites {
     /// How long a claim may wait for a copy in work elsewhere.
-    pub claim_timeout: Duration,
+    pub(crate) claim_timeout: Duration,
     /// The longest time limit of a handler.
-    pub max_handler: Duration,
+    pub(crate) max_handler: Duration,
     /// Whether a pooler may give each transaction another session of the server.
-    pub behind_pooler: bool,
+    pub(crate) behind_pooler: bool,
 }
 
 /// What start-up found.
 #[derive(Debug)]
-pub struct Inspection<Db: Dialect> {
+pub(crate) struct Inspection<Db: Dialect> {
     /// Findings, in the order in which they were made.
-    pub findings: Vec<Finding>,
+    pub(crate) findings: Vec<Finding>,
     /// Statements for the tables as they are.
-    pub statements: Db::Statements,
+    pub(crate) statements: Db::Statements,
     /// The largest payload that can be stored beside its properties and headers, in bytes, and what limits it.
-    pub largest_payload: (u64, &'static str),
+    pub(crate) largest_payload: (u64, &'static str),
 }
 
 /// One thing that start-up should report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// Whether the runtime may start in spite of it.
-    pub severity: Severity,
+    pub(crate) severity: Severity,
     /// The setting or table by name, its value, and the remedy.
-    pub text: String,
+    pub(crate) text: String,
 }
 
 impl Finding {
     /// What is wrong when a pooler hands sessions around and nobody said so.
-    pub const SHARED_SESSIONS: &str = "the pool's connections share sessions of the server: a pooler in transaction \
+    pub(crate) const SHARED_SESSIONS: &str = "the pool's connections share sessions of the server: a pooler in transaction \
          mode stands between. Connect directly, or in session mode; or add `.behind_transaction_pooler()`, whose \
          documentation says what the pooler needs (for an `Admin`: `open_behind_transaction_pooler`)";
 
     /// Something that weakens the guarantee in a way that the operator may have chosen.
-    pub fn warning(text: impl Into<String>) -> Self {
+    pub(crate) fn warning(text: impl Into<String>) -> Self {
         Self {
             severity: Severity::Warning,
             text: text.into(),
@@ -53,7 +53,7 @@ impl Finding {
     }
 
     /// Something that makes the guarantee impossible.
-    pub fn problem(text: impl Into<String>) -> Self {
+    pub(crate) fn problem(text: impl Into<String>) -> Self {
         Self {
             severity: Severity::Problem,
             text: text.into(),
@@ -63,7 +63,7 @@ impl Finding {
 
 /// How bad a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Severity {
+pub(crate) enum Severity {
     /// Logged, and started anyway.
     Warning,
     /// Not started.

@@ -44,7 +44,7 @@ pub enum MigrationError {
 inbox_core::debug_in_words!(MigrationError);
 
 /// The name and the SQL of each of these migrations, for tables with these names.
-pub fn migrations<'a, Db: Dialect>(
+pub(crate) fn migrations<'a, Db: Dialect>(
     files: &'a [&str],
     tables: &'a Tables,
 ) -> impl Iterator<Item = (&'static str, String)> {

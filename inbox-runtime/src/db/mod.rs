@@ -22,32 +22,33 @@
 //! | `testing` | what the testing kit reads, and its clock |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
 
-#![allow(unreachable_pub)]
-// No database uses all of the shared helpers.
+// Some types are public only for `testing::storage`.
+#![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
+// Some items are used by only one database, the test kit or the CLI. `cli` enables all databases.
 #![cfg_attr(
-    not(all(feature = "postgres", feature = "mysql", feature = "sqlite")),
+    not(all(feature = "cli", feature = "testing")),
     allow(dead_code, unused_imports, unused_macros)
 )]
 
-pub(crate) mod answer;
-pub(crate) mod attempts;
+mod answer;
+mod attempts;
 mod audit;
 mod checkout;
-pub(crate) mod claim;
-pub(crate) mod commit;
+mod claim;
+mod commit;
 mod consumers;
 mod database;
 mod dead_letter;
 mod dead_letters;
 mod dialect;
-pub(crate) mod driver;
+mod driver;
 mod filter;
 mod inspect;
 mod lock;
 mod migrate;
 #[cfg(feature = "mysql")]
 mod mysql;
-pub(crate) mod outbox;
+mod outbox;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
@@ -64,9 +65,11 @@ mod testing;
 mod time;
 mod worker_session;
 
-pub use audit::{AuditEntry, AuditRows};
-pub use checkout::ClosedUnlessDone;
-pub use claim::{Claim, ClaimKey, Claimed, Claims, Counted, Existing, FoundClaim, Kept};
+pub use audit::AuditEntry;
+pub(crate) use audit::AuditRows;
+pub(crate) use checkout::ClosedUnlessDone;
+pub use claim::{Claim, ClaimKey, Claimed, Claims};
+pub(crate) use claim::{Counted, Existing, FoundClaim, Kept};
 pub use commit::{CommitOutcome, Done};
 pub(crate) use consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub use database::InboxDatabase;
@@ -75,20 +78,22 @@ pub use dead_letter::{
     UnknownReason,
 };
 pub use filter::{DeadLetterState, Filter};
-pub use inspect::{Finding, Inspection, Requisites, Severity};
-pub use migrate::{MigrationError, migrations};
-pub use outbox::{
-    Fate, OutboxEntry, OutboxRows, OutboxSize, OutboxState, Round, RoundBegin, Unsent,
-};
-pub use reports::{Filed, Report, ReportRows};
-pub use retention::{Expiring, PurgeBatch, PurgePosition, Purged};
+pub(crate) use inspect::{Finding, Inspection, Requisites, Severity};
+pub use migrate::MigrationError;
+pub(crate) use migrate::migrations;
+pub(crate) use outbox::{Fate, OutboxRows, Round, RoundBegin, Unsent};
+pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
+pub(crate) use reports::{Filed, Report, ReportRows};
+pub(crate) use retention::{Expiring, PurgeBatch, PurgePosition, Purged};
 pub use session::TransactionOptions;
-pub use steps::{StepLease, StepRows, StepState};
-pub use stored::{
-    Aggregate, BlockedKey, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received,
-    ReplayRecord, ReplayRequest, RowKey, Scan, StoredContent, StoredRows, Turn, WaitingMessage,
+pub(crate) use steps::{StepLease, StepRows, StepState};
+pub(crate) use stored::{
+    Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received, RowKey,
+    Scan, StoredContent, StoredRows, Turn, WaitingMessage,
 };
+pub use stored::{BlockedKey, ReplayRecord, ReplayRequest};
 pub use stored::{StoredEntry, WaitingEntry};
-pub use survey::{SurveyRows, TableSize, Unfinished};
-pub use testing::TestRows;
+pub use survey::Unfinished;
+pub(crate) use survey::{SurveyRows, TableSize};
+pub(crate) use testing::TestRows;
 pub use worker_session::{Layout, Session};

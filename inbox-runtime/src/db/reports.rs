@@ -1,6 +1,5 @@
 //! What inboxes leave for operators: documents under a kind and a name.
 
-use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
@@ -11,35 +10,35 @@ use super::driver::{Query, changed};
 use super::time::moment;
 
 /// A kind of document. Other versions read it too, so fields are only added, and with a default.
-pub trait Report: Serialize + DeserializeOwned {
+pub(crate) trait Report: Serialize + DeserializeOwned {
     /// Its word in the table.
     const KIND: &'static str;
 }
 
 /// A document with its row.
 #[derive(Debug, Clone)]
-pub struct Filed<R> {
+pub(crate) struct Filed<R> {
     /// By the database's clock.
-    pub written_at: SystemTime,
+    pub(crate) written_at: SystemTime,
     /// The document.
-    pub report: R,
+    pub(crate) report: R,
 }
 
 /// The table of reports on one connection. Each method runs by itself, and fails with what the database answers.
-pub struct ReportRows<'c, Db: Dialect> {
+pub(crate) struct ReportRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
 }
 
 impl<'c, Db: Dialect> ReportRows<'c, Db> {
     /// The table on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).reports;
         Self { conn, table }
     }
 
     /// Writes a document, in place of the one with its name.
-    pub async fn put<R: Report + Sync>(
+    pub(crate) async fn put<R: Report + Sync>(
         &mut self,
         name: &str,
         report: &R,
@@ -51,7 +50,11 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     }
 
     /// Answers `true` to one of those who ask for a document that has expired: that one is to renew it.
-    pub async fn take_turn<R: Report>(&mut self, name: &str, time: Duration) -> sqlx::Result<bool> {
+    pub(crate) async fn take_turn<R: Report>(
+        &mut self,
+        name: &str,
+        time: Duration,
+    ) -> sqlx::Result<bool> {
         self.upsert(R::KIND, name, "null", Duration::ZERO, "FALSE")
             .await?;
         // A time far ahead comes from a clock that has been set back since.
@@ -68,7 +71,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     }
 
     /// The documents of a kind, the latest first. Those that this version cannot read are left out.
-    pub async fn all<R: Report>(&mut self, most: u32) -> sqlx::Result<Vec<Filed<R>>> {
+    pub(crate) async fn all<R: Report>(&mut self, most: u32) -> sqlx::Result<Vec<Filed<R>>> {
         let select = Query::<Db>::new(format!(
             "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {most}",
             Db::epoch_microseconds("written_at"),
@@ -85,7 +88,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     }
 
     /// Deletes the documents of these kinds that have expired.
-    pub async fn remove_expired(&mut self, kinds: &[&str]) -> sqlx::Result<()> {
+    pub(crate) async fn remove_expired(&mut self, kinds: &[&str]) -> sqlx::Result<()> {
         let (table, kinds, now) = (self.table, kinds.join("', '"), Db::CURRENT_TIME);
         let delete =
             format!("DELETE FROM {table} WHERE kind IN ('{kinds}') AND expires_at < {now}");
@@ -118,11 +121,5 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
             .text(json)
             .integer(lifetime.as_micros());
         upsert.execute(self.conn).await.map(drop)
-    }
-}
-
-impl<Db: Dialect> fmt::Debug for ReportRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ReportRows").field(&self.table).finish()
     }
 }

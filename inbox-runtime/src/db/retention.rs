@@ -13,7 +13,7 @@ pub(super) const LOCK_WAIT: Duration = Duration::from_secs(1);
 pub(super) const STATEMENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Removes what is older than the retention, in batches.
-pub trait Retention: Dialect {
+pub(crate) trait Retention: Dialect {
     /// Reads the database's clock.
     fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
         async move {
@@ -42,23 +42,22 @@ pub trait Retention: Dialect {
 
 /// What one batch of a purge looks at.
 #[derive(Debug, Clone, Copy)]
-pub struct PurgeBatch<'a> {
+pub(crate) struct PurgeBatch<'a> {
     /// Which rows.
-    pub rows: Expiring,
+    pub(crate) rows: Expiring,
     /// Rows from before this time have expired. The batch itself reads no clock.
-    pub cutoff: SystemTime,
+    pub(crate) cutoff: SystemTime,
     /// How many rows it examines, and so removes, at most.
-    pub limit: u32,
+    pub(crate) limit: u32,
     /// Where the batch before it came to; `None`: it begins with the oldest row.
-    pub from: Option<&'a PurgePosition>,
+    pub(crate) from: Option<&'a PurgePosition>,
 }
 
 /// Rows that expire.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
-#[non_exhaustive]
-pub enum Expiring {
+pub(crate) enum Expiring {
     /// Claims, by the time at which they were made.
     Claims,
     /// Counted failures, by the time of the last one.
@@ -95,7 +94,7 @@ impl Expiring {
 
 /// How far a purge has come: what lies before was examined.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PurgePosition {
+pub(crate) struct PurgePosition {
     /// The time of the last row examined, as the database writes it.
     pub(crate) at: String,
     /// How many rows of that very time were examined and kept. They come first again, however many they are.
@@ -117,8 +116,7 @@ impl PurgePosition {
 
 /// What a batch of a purge did.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Purged {
+pub(crate) enum Purged {
     /// Nothing: another session is at it.
     Elsewhere,
     /// It did its part.

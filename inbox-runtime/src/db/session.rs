@@ -25,7 +25,7 @@ pub struct TransactionOptions {
 }
 
 /// How a database runs a worker's session. After an error of any method but `begin` and `commit`, it must be closed.
-pub trait Sessions: Dialect {
+pub(crate) trait Sessions: Dialect {
     /// What is known of a session.
     type State: fmt::Debug + Send + Sync + 'static;
 

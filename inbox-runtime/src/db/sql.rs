@@ -19,7 +19,7 @@ pub(super) use sql_files;
 macro_rules! templates {
     ($(#[$doc:meta])* $set:ident { $($name:ident),* $(,)? }) => {
         $(#[$doc])*
-        pub struct $set {
+        pub(crate) struct $set {
             $(pub(in crate::db) $name: $crate::db::sql::Template,)*
         }
 

@@ -1,6 +1,5 @@
 //! The answers of calls to outside services. Until it has one, a step's row is a lease: no copy of the message calls too.
 
-use std::fmt;
 use std::time::Duration;
 
 use inbox_core::__private::StepAnswer;
@@ -12,15 +11,14 @@ use super::driver::Query;
 
 /// Under what one attempt at a message makes its calls.
 #[derive(Debug, Clone, Copy)]
-pub struct StepLease {
+pub(crate) struct StepLease {
     token: u64,
     duration: Duration,
 }
 
 impl StepLease {
     /// One that no other attempt has, and that runs out after `duration` unless it is renewed.
-    #[must_use]
-    pub fn new(duration: Duration) -> Self {
+    pub(crate) fn new(duration: Duration) -> Self {
         let token = fastrand::u64(..);
         Self { token, duration }
     }
@@ -36,7 +34,7 @@ impl StepLease {
 
 /// What an attempt finds when it comes to a step.
 #[derive(Debug)]
-pub enum StepState {
+pub(crate) enum StepState {
     /// An earlier attempt has made the call.
     Answered {
         /// What it got.
@@ -55,7 +53,7 @@ pub enum StepState {
 /// # Errors
 ///
 /// Every method fails with what the database answers.
-pub struct StepRows<'c, Db: Dialect> {
+pub(crate) struct StepRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
     key: ClaimKey<'c>,
@@ -72,7 +70,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// The answer of a step, if it has one.
-    pub async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
+    pub(crate) async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
         Ok(match self.state(step).await? {
             StepState::Answered { answer, .. } => Some(answer),
             _ => None,
@@ -80,7 +78,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Whether somebody makes a call for this message now.
-    pub async fn is_leased(&mut self, longest: Duration) -> sqlx::Result<bool> {
+    pub(crate) async fn is_leased(&mut self, longest: Duration) -> sqlx::Result<bool> {
         let select = format!(
             "SELECT 1 FROM {} WHERE {BY_KEY} AND answer IS NULL AND NOT ({}) LIMIT 1",
             self.table,
@@ -106,7 +104,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Leases a step that has neither an answer nor a lease of another attempt.
-    pub async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
+    pub(crate) async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
         self.lock(step, lease).await?;
         let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
         let is_free = format!(
@@ -125,7 +123,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
-    pub async fn remember(
+    pub(crate) async fn remember(
         &mut self,
         step: &str,
         lease: StepLease,
@@ -152,7 +150,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Lets the lease of the steps that have no answer yet last for its duration from now.
-    pub async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
+    pub(crate) async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let update = format!(
             "UPDATE {} SET leased_until = {}, written_at = {} WHERE {}",
             self.table,
@@ -164,7 +162,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Ends it, so that the next attempt need not wait.
-    pub async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
+    pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let delete = format!("DELETE FROM {} WHERE {}", self.table, are_unanswered(lease));
         self.query(delete).execute(self.conn).await.map(drop)
     }
@@ -205,10 +203,4 @@ fn are_unanswered(lease: StepLease) -> String {
         "{BY_KEY} AND answer IS NULL AND leased_by = {}",
         lease.token()
     )
-}
-
-impl<Db: Dialect> fmt::Debug for StepRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StepRows").field(&self.key).finish()
-    }
 }

@@ -1,6 +1,5 @@
 //! Measures the tables: what waits in them, and how large they are. Counts are bounded, and nothing is locked.
 
-use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -37,21 +36,21 @@ pub struct Unfinished {
 
 /// One table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TableSize {
+pub(crate) struct TableSize {
     /// Without its schema.
-    pub name: String,
+    pub(crate) name: String,
     /// Counted up to [`OutboxSize::MAX_COUNT`]; beyond that the database's estimate.
-    pub rows: u64,
+    pub(crate) rows: u64,
     /// With its indexes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Which of its rows expire.
-    pub expiring: Option<Expiring>,
+    pub(crate) expiring: Option<Expiring>,
     /// The age of the oldest row that nothing but its retention keeps.
-    pub oldest: Option<Duration>,
+    pub(crate) oldest: Option<Duration>,
 }
 
 /// The tables on one connection. Every method fails with what the database answers.
-pub struct SurveyRows<'c, Db: Dialect> {
+pub(crate) struct SurveyRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     statements: &'c Db::Statements,
     tables: &'c TableNames,
@@ -59,7 +58,7 @@ pub struct SurveyRows<'c, Db: Dialect> {
 
 impl<'c, Db: Dialect> SurveyRows<'c, Db> {
     /// The tables on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self {
             conn,
@@ -69,7 +68,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
     }
 
     /// Counts what is not finished.
-    pub async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
+    pub(crate) async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
         let TableNames {
             messages,
             attempts,
@@ -111,7 +110,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
     }
 
     /// Measures the tables that grow.
-    pub async fn sizes(&mut self) -> sqlx::Result<Vec<TableSize>> {
+    pub(crate) async fn sizes(&mut self) -> sqlx::Result<Vec<TableSize>> {
         let (tables, plain, mut sizes) = (self.tables, &self.tables.plain, Vec::new());
         for (table, name, expiring) in [
             (
@@ -163,7 +162,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
     }
 
     /// Counts the rows from before `cutoff`, up to `most`.
-    pub async fn expired(
+    pub(crate) async fn expired(
         &mut self,
         rows: Expiring,
         cutoff: SystemTime,
@@ -182,7 +181,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
     }
 
     /// Whether a message has its claim.
-    pub async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+    pub(crate) async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let select = key.query::<Db>(format!(
             "SELECT 1 FROM {} WHERE {BY_KEY}",
             self.tables.processed
@@ -201,10 +200,4 @@ fn oldest<Db: Dialect>(rows: Expiring, tables: &TableNames) -> String {
         key = rows.key().join(", "),
         is_needed = is_needed(rows, tables),
     )
-}
-
-impl<Db: Dialect> fmt::Debug for SurveyRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SurveyRows").field(&self.tables).finish()
-    }
 }

@@ -1,6 +1,5 @@
 //! What the testing kit asks of tables that are its own: what is unfinished, what became of a message, and another time.
 
-use std::fmt;
 use std::time::Duration;
 
 use inbox_core::__private::as_configured;
@@ -12,42 +11,45 @@ use super::driver::{Query, one_row, run};
 use crate::db::dead_letter::DeadLetterReason;
 
 /// The tables on one connection. Each method runs by itself, and fails with what the database answers.
-pub struct TestRows<'c, Db: Dialect> {
+pub(crate) struct TestRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     tables: &'c TableNames,
 }
 
 /// The work in the table of messages, as one statement saw it.
 #[derive(Debug, Clone, Copy)]
-pub struct WorkLeft {
+pub(crate) struct WorkLeft {
     /// A message is in work, or its aggregate has not advanced yet.
-    pub has_leases: bool,
+    pub(crate) has_leases: bool,
     /// There is work for the reaper.
-    pub has_stale: bool,
+    pub(crate) has_stale: bool,
     /// How long until the next message is due; zero if one is.
-    pub next_due: Option<Duration>,
+    pub(crate) next_due: Option<Duration>,
 }
 
 /// What the tables know of one message and one consumer.
 #[derive(Debug, Clone)]
-pub struct MessageState {
+pub(crate) struct MessageState {
     /// The failure of its open dead letter.
-    pub dead_letter: Option<String>,
+    pub(crate) dead_letter: Option<String>,
     /// Whether it was processed.
-    pub is_claimed: bool,
+    pub(crate) is_claimed: bool,
     /// Its last counted failure.
-    pub failure: Option<String>,
+    pub(crate) failure: Option<String>,
 }
 
 impl<'c, Db: Dialect> TestRows<'c, Db> {
     /// The tables on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self { conn, tables }
     }
 
     /// Drops all tables.
-    pub async fn drop_tables(conn: &mut Db::Connection, tables: &Tables) -> sqlx::Result<()> {
+    pub(crate) async fn drop_tables(
+        conn: &mut Db::Connection,
+        tables: &Tables,
+    ) -> sqlx::Result<()> {
         for (_, name) in tables.all() {
             let table = as_configured::<Db>(tables, name);
             run::<Db>(conn, format!("DROP TABLE IF EXISTS {table}")).await?;
@@ -56,7 +58,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// Looks for work.
-    pub async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
+    pub(crate) async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
         let first = |condition: &str| {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
             format!("(SELECT min({until}) FROM {messages} WHERE {condition})")
@@ -72,7 +74,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// What became of a message.
-    pub async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
+    pub(crate) async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
             "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL ORDER BY id DESC LIMIT 1), \
@@ -92,7 +94,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// The failure of the latest dead letter with this reason.
-    pub async fn last_dead_letter(
+    pub(crate) async fn last_dead_letter(
         &mut self,
         reason: DeadLetterReason,
     ) -> sqlx::Result<Option<String>> {
@@ -109,7 +111,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
 
     /// Makes what waits older. Every decision about time compares a row with the database's clock, so that is as if
     /// the time had passed.
-    pub async fn age(&mut self, time: Duration) -> sqlx::Result<()> {
+    pub(crate) async fn age(&mut self, time: Duration) -> sqlx::Result<()> {
         let tables = self.tables;
         // The messages last: once they are due, they may run.
         for (table, columns) in [
@@ -131,7 +133,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// Ends the leases that a dead process has left.
-    pub async fn expire_leases(&mut self) -> sqlx::Result<()> {
+    pub(crate) async fn expire_leases(&mut self) -> sqlx::Result<()> {
         let (
             TableNames {
                 messages, steps, ..
@@ -151,10 +153,4 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
 /// The microseconds until a time.
 fn until<Db: Dialect>(time: &str) -> String {
     format!("-({})", age::<Db>(time))
-}
-
-impl<Db: Dialect> fmt::Debug for TestRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TestRows").field(&self.tables).finish()
-    }
 }

@@ -27,8 +27,7 @@ pub struct Layout<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Layout<Db> {
     /// A layout from what start-up found.
-    #[must_use]
-    pub fn new(statements: Db::Statements) -> Self {
+    pub(crate) fn new(statements: Db::Statements) -> Self {
         let tables = Db::table_names(&statements);
         let target = Arc::new(Target::new(OutboxName {
             quoted: tables.outbox.clone(),
@@ -42,8 +41,7 @@ impl<Db: InboxDatabase> Layout<Db> {
     }
 
     /// Says what checks the messages that handlers publish, how large they may be, and whether other processes are told.
-    #[must_use]
-    pub fn publishing(
+    pub(crate) fn publishing(
         mut self,
         publisher: Option<Arc<dyn Publisher>>,
         largest_payload: u64,
@@ -59,15 +57,13 @@ impl<Db: InboxDatabase> Layout<Db> {
     }
 
     /// Lets a test fail statements of handlers.
-    #[must_use]
-    pub fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
+    pub(crate) fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
         self.fault = fault;
         self
     }
 
     /// The statements.
-    #[must_use]
-    pub const fn statements(&self) -> &Db::Statements {
+    pub(crate) const fn statements(&self) -> &Db::Statements {
         &self.statements
     }
 
@@ -79,8 +75,7 @@ impl<Db: InboxDatabase> Layout<Db> {
     }
 
     /// How many bytes the database takes as one value.
-    #[must_use]
-    pub fn largest_payload(&self) -> u64 {
+    pub(crate) fn largest_payload(&self) -> u64 {
         self.target.largest_payload
     }
 
@@ -89,7 +84,7 @@ impl<Db: InboxDatabase> Layout<Db> {
     /// # Errors
     ///
     /// What the database answers. The connection must be closed then, and when this future is dropped.
-    pub async fn purge(
+    pub(crate) async fn purge(
         &self,
         conn: &mut Db::Connection,
         batch: &PurgeBatch<'_>,
@@ -140,14 +135,13 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Removes what a handler left on the session, between two transactions, so that the next one begins sooner.
     /// After an error the session must be dropped.
-    pub async fn clean_up(&mut self) -> sqlx::Result<()> {
+    pub(crate) async fn clean_up(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         Db::clean_up(conn, statements, state).await
     }
 
     /// Whether a handler changed what cannot be set back, so that the session must be dropped.
-    #[must_use]
-    pub fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         Db::is_spent(&self.state)
     }
 
@@ -161,7 +155,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Ends a statement that still runs on the server, and closes the connection. Dropping does the same in the
     /// background, for which a process that exits does not wait.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         if let Some(interruption) = Db::interrupt(&self.state) {
             self.is_interrupted = true;
             // First, because a pooler may have no room for another connection.
@@ -188,13 +182,13 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// What exists under keys that could not be claimed, in their order.
-    pub async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
+    pub(crate) async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
         let (conn, statements, state) = self.parts();
         Db::existing(conn, statements, state, keys).await
     }
 
     /// The answer that is remembered with a claim; an error if there is no such claim.
-    pub async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
+    pub(crate) async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
         answer::recall::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
@@ -215,13 +209,12 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Names the message in hand, whose ids go with what its handler publishes, and the headers with its trace.
-    pub fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
+    pub(crate) fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
         self.tx.set_cause(message);
     }
 
     /// Whether the open transaction may have written to the outbox.
-    #[must_use]
-    pub const fn has_published(&self) -> bool {
+    pub(crate) const fn has_published(&self) -> bool {
         self.tx.has_published()
     }
 
@@ -257,20 +250,19 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Like [`claim`](Self::claim), for a transaction that nobody can commit.
-    pub async fn begin_rehearsal(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
+    pub(crate) async fn begin_rehearsal(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
         self.claim(claims).await?;
         Db::forbid_commit(self.tx.conn()).await
     }
 
     /// Finds out whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
-    pub async fn fence_rehearsal(&mut self, done: &Done<'_>) -> Result<(), CommitOutcome> {
+    pub(crate) async fn fence_rehearsal(&mut self, done: &Done<'_>) -> Result<(), CommitOutcome> {
         let (conn, statements, state) = self.parts();
         Db::fence_rehearsal(conn, statements, state, done).await
     }
 
     /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
-    #[must_use]
-    pub fn may_have_committed(&self) -> bool {
+    pub(crate) fn may_have_committed(&self) -> bool {
         Db::may_have_committed(&self.state)
     }
 
@@ -306,8 +298,7 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// What kind of database error made a handler fail, if one did: found in the source chain of what it returned,
     /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
-    #[must_use]
-    pub fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
+    pub(crate) fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
         let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
         if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
             return Some(Db::classify(error));
@@ -319,8 +310,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// The text of the error that the last statement through [`Tx`] answered, if it failed.
-    #[must_use]
-    pub fn last_statement_error(&self) -> Option<&str> {
+    pub(crate) fn last_statement_error(&self) -> Option<&str> {
         self.tx.last_error().map(|(_, text)| text.as_str())
     }
 
@@ -347,7 +337,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Commits a transaction in which no handler ran. Dropping this future leaves the outcome unknown; so does an
-    /// error, unless [`InboxDatabase::is_known_rollback`].
+    /// error, unless `Storage::is_known_rollback`.
     pub async fn commit(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         check_depth::<Db>(conn)?;
@@ -360,7 +350,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Deletes the claim of an earlier transaction and returns whether there was one.
-    pub async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+    pub(crate) async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         claim::delete::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
@@ -379,7 +369,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// The time since the first counted failure of a message, read in the open transaction.
-    pub async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
+    pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
         attempts::failing_for::<Db>(self.tx.conn(), &self.layout.statements, key).await
     }
 
@@ -387,7 +377,7 @@ impl<Db: InboxDatabase> Session<Db> {
     ///
     /// With `below`, counts nothing and returns `None` for a message that must run exclusively: one that has an
     /// unfinished start already, or would reach that number.
-    pub async fn record_start(
+    pub(crate) async fn record_start(
         &mut self,
         begin: &Arc<str>,
         key: ClaimKey<'_>,
@@ -405,7 +395,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Notes in a transaction of its own that a counted start has ended. Of a processed message all is forgotten.
-    pub async fn forget_start(
+    pub(crate) async fn forget_start(
         &mut self,
         begin: &Arc<str>,
         key: ClaimKey<'_>,
@@ -434,7 +424,7 @@ impl<Db: InboxDatabase> Session<Db> {
 /// Messages that wait in the database.
 impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
-    pub fn messages(&mut self) -> StoredRows<'_, Db> {
+    pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.layout.statements)
     }
 
@@ -444,12 +434,12 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// The outbox, in the open transaction.
-    pub fn outbox(&mut self) -> OutboxRows<'_, Db> {
+    pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
         OutboxRows::new(self.tx.conn(), &self.layout.statements)
     }
 
     /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
-    pub async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
+    pub(crate) async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
         self.begin(&begin.text).await?;
         if !begin.locks {
             self.outbox().lock().await?;
@@ -458,12 +448,15 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// The steps of a message, in the open transaction.
-    pub fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
+    pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
         StepRows::new(self.tx.conn(), &self.layout.statements, key)
     }
 
     /// Leases the messages that have been due longest, in a transaction of its own.
-    pub async fn lease(&mut self, terms: &LeaseTerms<'_>) -> sqlx::Result<Vec<LeasedMessage>> {
+    pub(crate) async fn lease(
+        &mut self,
+        terms: &LeaseTerms<'_>,
+    ) -> sqlx::Result<Vec<LeasedMessage>> {
         let (conn, statements, state) = self.parts();
         Db::lease(conn, statements, state, terms).await
     }

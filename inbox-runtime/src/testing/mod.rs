@@ -5,17 +5,10 @@
 
 mod kit;
 mod patience;
+#[doc(hidden)]
+pub mod storage;
 
 pub use kit::{Checks, Outcome, Published, TestInbox, message};
 pub use patience::Patience;
 
 pub use crate::observe::Step;
-
-/// The storage layer, for this repository's own tests and benchmark. Not covered by semantic versioning.
-#[doc(hidden)]
-pub mod storage {
-    pub use crate::db::{
-        Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry,
-        FailureText, Layout, Requisites, Session, TransactionOptions,
-    };
-}

@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Isolation, Tables};
-use inbox_runtime::InboxDatabase as _;
+use inbox_core::Isolation;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Layout, Requisites, Session,
-    TransactionOptions,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Session, TransactionOptions, inspect,
 };
-use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
+use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::task::JoinSet;
 
 use crate::Result;
@@ -168,15 +166,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
         claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
-    let requisites = Requisites {
-        claim_timeout: options.claim_timeout,
-        max_handler: Duration::from_secs(30),
-        behind_pooler: false,
-    };
-    let mut conn = setting.pool.acquire().await?;
-    let inspection = Postgres::inspect(&mut conn, &Tables::default(), &requisites).await?;
-    drop(conn);
-    let layout = Arc::new(Layout::<Postgres>::new(inspection.statements));
+    let layout = Arc::new(inspect(&setting.pool).await?);
     let begin = layout.begin_text(&options);
     workers(setting, |pool, work| {
         let (layout, begin) = (Arc::clone(&layout), Arc::clone(&begin));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use inbox_runtime::handler::{
     BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Incoming, Requirements,
 };
+use inbox_runtime::testing::storage::commits_asynchronously;
 use inbox_runtime::{InboxBuilder, InboxDatabase, Tx};
 
 /// How many messages may share a transaction.
@@ -111,7 +112,7 @@ impl<Db: InboxDatabase> Serve<Db> for InboxBuilder<Db> {
                 .messages_per_transaction(SHARING)
                 .share_at_once(),
             Dispatch::Batch => self.register(InBatches(handler)),
-            Dispatch::Flush if Db::COMMITS_ASYNCHRONOUSLY => {
+            Dispatch::Flush if commits_asynchronously::<Db>() => {
                 self.register(handler).ack_after_flush()
             }
             Dispatch::Flush | Dispatch::AsBuilt => self.register(handler),

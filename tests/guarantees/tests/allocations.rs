@@ -13,13 +13,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, IdSource, Isolation, Settle,
-    SettleError, SettleToken, Source, SourceError, Tables,
+    SettleError, SettleToken, Source, SourceError,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
-use inbox_runtime::InboxDatabase as _;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Layout, Requisites, Session,
-    TransactionOptions,
+    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Session, TransactionOptions, inspect,
 };
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
@@ -220,17 +218,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
-    let requisites = Requisites {
-        claim_timeout: options.claim_timeout,
-        max_handler: Duration::from_secs(30),
-        behind_pooler: false,
-    };
-    let mut conn = pool.acquire().await.unwrap();
-    let inspection = Postgres::inspect(&mut conn, &Tables::default(), &requisites)
-        .await
-        .unwrap();
-    drop(conn);
-    let layout = Arc::new(Layout::<Postgres>::new(inspection.statements));
+    let layout = Arc::new(inspect(pool).await.unwrap());
     let begin = layout.begin_text(&options);
     let counting = Region::new(ALLOCATOR);
     let mut session = Session::open(pool, layout).await.unwrap();

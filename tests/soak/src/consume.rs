@@ -17,6 +17,7 @@ use inbox_guarantees::{OrderPlaced, bill, on_each_database, sqlite_pool};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::Step;
+use inbox_runtime::testing::storage::commits_asynchronously;
 use inbox_runtime::{
     Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
     Retention, RetryPolicy, State, Tx, inbox_handler,
@@ -276,7 +277,7 @@ on_each_database! {
         let flushed = async {
             let builder = process.inbox(&pool, |name| name == "transfers");
             let builder = process.configure(builder).register(clearing::handler());
-            if <Db as InboxDatabase>::COMMITS_ASYNCHRONOUSLY {
+            if commits_asynchronously::<Db>() {
                 builder.concurrency(2).ack_after_flush().build().await
             } else {
                 builder.build().await

@@ -65,8 +65,7 @@ impl<'a> DeadLetter<'a> {
     ///
     /// Without a usable id nothing tells a copy from another message that looks the same, so every call makes a new
     /// key: an entry too many is better than a message lost.
-    #[must_use]
-    pub fn entry_key(&self) -> Vec<u8> {
+    pub(crate) fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
         let payload = PayloadHash::of(&self.envelope.payload);
         let (kind, id): (&[u8], &[u8]) = match self.id {
@@ -88,14 +87,12 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// The id as text that every database can store: U+0000 escaped, and cut where it is absurdly long.
-    #[must_use]
-    pub fn storable_id(&self) -> Option<String> {
+    pub(crate) fn storable_id(&self) -> Option<String> {
         self.id.map(|id| FailureText::new(id).0)
     }
 
     /// The message type as text that every database can store.
-    #[must_use]
-    pub fn storable_type(&self) -> Option<String> {
+    pub(crate) fn storable_type(&self) -> Option<String> {
         self.envelope
             .type_name()
             .map(|name| FailureText::new(name).0)

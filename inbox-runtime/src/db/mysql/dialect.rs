@@ -21,7 +21,7 @@ templates! {
 
 /// The tables and the server.
 #[derive(Debug)]
-pub struct Statements {
+pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: MySqlSql,
     pub(super) shared_sql: SharedSql,

@@ -19,11 +19,13 @@ use inbox_core::__private::errors::mysql as errors;
 use inbox_core::{Isolation, Tables};
 use sqlx::{MySql, MySqlConnection};
 
-use crate::db::database::InboxDatabase;
+use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{Inspection, Requisites};
 use crate::db::migrate::MigrationError;
 
-impl InboxDatabase for MySql {
+impl InboxDatabase for MySql {}
+
+impl Storage for MySql {
     const MAX_CONCURRENCY: Option<usize> = None;
     const COMMITS_ASYNCHRONOUSLY: bool = false;
     const ISOLATION_LEVELS: &[Isolation] = &[

@@ -16,7 +16,7 @@ use crate::db::session::{Sessions, TransactionOptions};
 
 /// What is known of a session.
 #[derive(Debug)]
-pub struct State {
+pub(crate) struct State {
     /// The transaction that may be open. The driver knows nothing of XA: it counts one from checkout to release.
     pub(super) transaction: Option<Xid>,
     /// The last transaction whose COMMIT may have been sent.

@@ -9,13 +9,13 @@ use crate::db::time::moment;
 
 /// Whether there is work for a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Look {
+pub(crate) struct Look {
     /// The database's time.
-    pub now: SystemTime,
+    pub(crate) now: SystemTime,
     /// Whether there are new messages.
-    pub has_pending: bool,
+    pub(crate) has_pending: bool,
     /// Whether some have waited long enough.
-    pub has_due: bool,
+    pub(crate) has_due: bool,
 }
 
 /// How many messages the outbox has not sent. Each count stops at [`OutboxSize::MAX_COUNT`].
@@ -41,7 +41,7 @@ impl OutboxSize {
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Looks for work, and locks nothing.
-    pub async fn look(&mut self) -> sqlx::Result<Look> {
+    pub(crate) async fn look(&mut self) -> sqlx::Result<Look> {
         let select = format!(
             "SELECT {now}, (SELECT 1 FROM {table} WHERE {pending} LIMIT 1), \
              (SELECT 1 FROM {table} WHERE {is_due} ORDER BY next_attempt_at LIMIT 1)",
@@ -59,7 +59,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// Counts what is not sent.
-    pub async fn size(&mut self) -> sqlx::Result<OutboxSize> {
+    pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
         use OutboxState::{Dead, Delayed, Pending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
         let counts = list([Pending, Delayed, Waiting, Dead], |state| {
@@ -84,7 +84,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Makes due what waits for a time more than `tolerance` ahead, by a clock that has been set back since. Takes a
     /// thousand at most, and returns whether there were any.
-    pub async fn redate(&mut self, tolerance: Duration) -> sqlx::Result<bool> {
+    pub(crate) async fn redate(&mut self, tolerance: Duration) -> sqlx::Result<bool> {
         let (now, future) = (
             Db::CURRENT_TIME,
             Db::now_plus(&tolerance.as_micros().to_string()),

@@ -23,6 +23,7 @@ mod take;
 
 pub use look::OutboxSize;
 pub use operator::OutboxEntry;
-pub use record::Fate;
-pub use rows::{OutboxRows, OutboxState, RoundBegin};
-pub use take::{Round, Unsent};
+pub(crate) use record::Fate;
+pub use rows::OutboxState;
+pub(crate) use rows::{OutboxRows, RoundBegin};
+pub(crate) use take::{Round, Unsent};

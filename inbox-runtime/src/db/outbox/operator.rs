@@ -47,7 +47,7 @@ impl OutboxEntry {
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Returns one page of the messages in a state, and the first of the next page if there is one.
-    pub async fn list(
+    pub(crate) async fn list(
         &mut self,
         state: OutboxState,
         filter: &Filter,
@@ -68,7 +68,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// The message of a row.
-    pub async fn message(&mut self, id: i64) -> sqlx::Result<Option<Envelope>> {
+    pub(crate) async fn message(&mut self, id: i64) -> sqlx::Result<Option<Envelope>> {
         let select = format!("SELECT headers, payload FROM {} WHERE id = $1", self.table);
         let select = Query::<Db>::new(select).integer(id).uncached();
         let Some(row) = select.optional(self.conn).await? else {
@@ -80,7 +80,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// Makes those of these rows due that are dead, and returns how many they are.
-    pub async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
+    pub(crate) async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let changes = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
         let dead = format!("{} AND status = 'dead'", has_id(ids.iter().copied()));
         self.update(&changes, &dead).await
@@ -88,7 +88,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Gives those of these rows that are not sent another destination, and returns how many they are. Those that have failed
     /// are due at once.
-    pub async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
+    pub(crate) async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
         // Or a round could blame them for what their old destination has answered.
         self.lock().await?;
         self.retry(ids).await?;
@@ -103,7 +103,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// Deletes a message that is not sent, lets its key go on, and returns whether there was one.
-    pub async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
+    pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
         let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
         let select = Query::<Db>::new(format!("SELECT held_key FROM {from}")).uncached();

@@ -12,7 +12,7 @@ use crate::db::sql::SharedSql;
 
 /// What an attempt to send a message came to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
+pub(crate) enum Fate {
     /// The broker has confirmed it.
     Sent,
     /// Its destination has not answered yet. That is no failure, but it holds its key.
@@ -72,14 +72,22 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Marks all rows of a round as sent while they are on their way, so that database and broker work at the same time.
     ///
     /// Nobody sees that before the commit, and [`record`](Self::record) takes it back unless all were confirmed.
-    pub async fn mark_ahead(&mut self, round: &mut Round, rows: Vec<i64>) -> sqlx::Result<()> {
+    pub(crate) async fn mark_ahead(
+        &mut self,
+        round: &mut Round,
+        rows: Vec<i64>,
+    ) -> sqlx::Result<()> {
         changed::<Db>(self.conn, "SAVEPOINT unmarked".to_owned()).await?;
         round.marked_ahead = Some(self.mark_outside_lines(rows).await?);
         Ok(())
     }
 
     /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
-    pub async fn record(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<bool> {
+    pub(crate) async fn record(
+        &mut self,
+        round: &Round,
+        fates: &[(i64, Fate)],
+    ) -> sqlx::Result<bool> {
         let is_all = self.mark_sent(round, fates).await?.done == fates.len();
         let fates = if is_all { &[] } else { fates };
         let mut keys = self.held_keys(fates).await?;

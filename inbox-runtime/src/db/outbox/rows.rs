@@ -1,6 +1,5 @@
 //! The outbox on one connection, and what its statements share.
 
-use std::fmt;
 use std::sync::Arc;
 
 use crate::db::dialect::{Dialect, has_id};
@@ -43,15 +42,14 @@ impl OutboxState {
 
 /// The text that begins a relay's round. It takes the lock too where it can, because a new message waits for each round trip.
 #[derive(Debug)]
-pub struct RoundBegin {
+pub(crate) struct RoundBegin {
     pub(crate) text: Arc<str>,
     pub(crate) locks: bool,
 }
 
 impl RoundBegin {
     /// From the text that begins any transaction.
-    #[must_use]
-    pub fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
+    pub(crate) fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
         let name = Db::literal_behind_begin(&lock_name::<Db>(statements));
         let lock = name.map(|name| locking::<Db>(statements, &name));
         // The statistics of a queue are always stale.
@@ -75,7 +73,7 @@ fn lock_name<Db: Dialect>(statements: &Db::Statements) -> String {
 /// # Errors
 ///
 /// Every method fails with what the database answers.
-pub struct OutboxRows<'c, Db: Dialect> {
+pub(crate) struct OutboxRows<'c, Db: Dialect> {
     pub(super) conn: &'c mut Db::Connection,
     pub(super) statements: &'c Db::Statements,
     pub(super) table: &'c str,
@@ -83,7 +81,7 @@ pub struct OutboxRows<'c, Db: Dialect> {
 
 impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     /// The outbox on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).outbox;
         Self {
             conn,
@@ -93,7 +91,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 
     /// Takes the lock under which lines change. A relay holds it while it sends, so that no other sends the same.
-    pub async fn lock(&mut self) -> sqlx::Result<()> {
+    pub(crate) async fn lock(&mut self) -> sqlx::Result<()> {
         let name = lock_name::<Db>(self.statements);
         lock::<Db>(self.conn, self.statements, &name).await
     }
@@ -138,12 +136,6 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
         let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
         changed::<Db>(self.conn, update).await
-    }
-}
-
-impl<Db: Dialect> fmt::Debug for OutboxRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("OutboxRows").field(&self.table).finish()
     }
 }
 

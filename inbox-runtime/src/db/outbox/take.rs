@@ -21,21 +21,21 @@ const SMALL: usize = BYTES / ROWS;
 
 /// A message that may be sent.
 #[derive(Debug)]
-pub struct Unsent {
+pub(crate) struct Unsent {
     /// Its row.
-    pub row: i64,
+    pub(crate) row: i64,
     /// Where it goes.
-    pub destination: String,
+    pub(crate) destination: String,
     /// What it stays in order with.
-    pub key: Option<String>,
+    pub(crate) key: Option<String>,
     /// The message; an error when somebody changed what was written.
-    pub envelope: Result<Envelope, InvalidDocument>,
+    pub(crate) envelope: Result<Envelope, InvalidDocument>,
     /// Whether it has not waited yet.
-    pub is_new: bool,
+    pub(crate) is_new: bool,
     /// How often it has failed.
-    pub attempts: u32,
+    pub(crate) attempts: u32,
     /// For how long every attempt has found it unroutable.
-    pub unroutable_for: Duration,
+    pub(crate) unroutable_for: Duration,
     bytes: usize,
     is_in_line: bool,
     may_go: bool,
@@ -61,12 +61,12 @@ impl Unsent {
 
 /// What one round of a relay has found besides its messages.
 #[derive(Debug, Default)]
-pub struct Round {
+pub(crate) struct Round {
     messages: Vec<Unsent>,
     /// Whether more may be ready than it has taken.
-    pub is_full: bool,
+    pub(crate) is_full: bool,
     /// Whether that may be new messages.
-    pub has_more_new: bool,
+    pub(crate) has_more_new: bool,
     /// Rows that have to wait behind another.
     pub(super) behind: Vec<i64>,
     /// The keys whose lines it has read, or adds to.
@@ -83,8 +83,7 @@ pub(super) struct Marked {
 
 impl Round {
     /// Whether it has something to record even if it sends nothing.
-    #[must_use]
-    pub const fn lines_up(&self) -> bool {
+    pub(crate) const fn lines_up(&self) -> bool {
         !self.behind.is_empty()
     }
 }
@@ -92,7 +91,7 @@ impl Round {
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Reads the oldest pending messages, and `with_due` also those that have waited long enough. Those of one key
     /// are the next of that key, in their order.
-    pub async fn take(&mut self, with_due: bool) -> sqlx::Result<(Round, Vec<Unsent>)> {
+    pub(crate) async fn take(&mut self, with_due: bool) -> sqlx::Result<(Round, Vec<Unsent>)> {
         let mut round = Round::default();
         if with_due {
             self.take_due(&mut round).await?;

@@ -21,7 +21,7 @@ templates! {
 
 /// The tables, and a session as the pool hands it out.
 #[derive(Debug)]
-pub struct Statements {
+pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: PostgresSql,
     pub(super) shared_sql: SharedSql,

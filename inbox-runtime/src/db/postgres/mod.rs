@@ -31,11 +31,13 @@ use inbox_core::__private::errors::postgres as errors;
 use inbox_core::{Isolation, Tables};
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use crate::db::database::InboxDatabase;
+use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{Inspection, Requisites};
 use crate::db::migrate::MigrationError;
 
-impl InboxDatabase for Postgres {
+impl InboxDatabase for Postgres {}
+
+impl Storage for Postgres {
     const MAX_CONCURRENCY: Option<usize> = None;
     const COMMITS_ASYNCHRONOUSLY: bool = true;
     const ISOLATION_LEVELS: &[Isolation] = &[

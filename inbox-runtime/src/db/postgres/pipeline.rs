@@ -12,7 +12,7 @@ use crate::db::driver::{Answers, Row, garbled};
 
 /// What is known of a session.
 #[derive(Debug)]
-pub struct State {
+pub(crate) struct State {
     /// Whether a transaction may be open. The driver does not know: it counts one from checkout to release.
     pub(super) is_open: bool,
     /// Whether no transaction has begun since the last clean-up.

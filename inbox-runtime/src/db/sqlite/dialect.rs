@@ -22,7 +22,7 @@ templates! {
 
 /// The tables, and how long a worker waits for the file.
 #[derive(Debug)]
-pub struct Statements {
+pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: SqliteSql,
     pub(super) shared_sql: SharedSql,

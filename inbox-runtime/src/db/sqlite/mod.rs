@@ -15,11 +15,13 @@ use inbox_core::__private::errors::sqlite as errors;
 use inbox_core::{Isolation, Tables};
 use sqlx::{Sqlite, SqliteConnection};
 
-use crate::db::database::InboxDatabase;
+use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{Inspection, Requisites};
 use crate::db::migrate::MigrationError;
 
-impl InboxDatabase for Sqlite {
+impl InboxDatabase for Sqlite {}
+
+impl Storage for Sqlite {
     const MAX_CONCURRENCY: Option<usize> = Some(1);
     const COMMITS_ASYNCHRONOUSLY: bool = false;
     const ISOLATION_LEVELS: &[Isolation] = &[Isolation::ReadCommitted];

@@ -22,7 +22,7 @@ pub(super) const FENCE: &str = "inbox_fence";
 
 /// What is known of a session.
 #[derive(Debug)]
-pub struct State {
+pub(crate) struct State {
     /// Read by the commit hook, which turns every commit but ours into a rollback.
     may_commit: Arc<AtomicBool>,
     /// Read by the progress handler, which then ends the running statement.

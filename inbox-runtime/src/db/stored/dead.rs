@@ -43,7 +43,7 @@ struct Locked {
 
 impl<Db: Advancing> StoredRows<'_, Db> {
     /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
-    pub async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
+    pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let consumer = filter.consumer.as_deref();
         let select = Query::<Db>::new(format!(
@@ -71,7 +71,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Lets an aggregate go on without its head. Returns `false` if that no longer stops it.
-    pub async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
+    pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
         self.lock_order(&blocked.consumer).await?;
         let head = format!("id = {} AND status = 'stopped'", blocked.head);
         let is_skipped = self.update("status = 'dead'", &head).await? > 0;
@@ -81,7 +81,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Copies the message of a dead letter here, due now. Returns `false` if its row is still to be tried.
-    pub async fn queue_dead_letter(&mut self, entry: &DeadLetterEntry) -> sqlx::Result<bool> {
+    pub(crate) async fn queue_dead_letter(
+        &mut self,
+        entry: &DeadLetterEntry,
+    ) -> sqlx::Result<bool> {
         // Without a key it is routed and identified anew. `LeasedMessage::only_for` reads this.
         let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
         let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
@@ -113,7 +116,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Deletes the dead row under a key unless it still has a dead letter, and lets its aggregate go on.
-    pub async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+    pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
             && matches!(&*row.status, "dead" | "stopped")
             && self.open_letter(key).await?.is_none()

@@ -23,17 +23,17 @@ const OLD_PLACE: &str = "next_attempt_at = CASE WHEN stored_at < next_attempt_at
 
 /// What is leased, and for how long.
 #[derive(Debug, Clone, Copy)]
-pub struct LeaseTerms<'a> {
+pub(crate) struct LeaseTerms<'a> {
     /// The text that begins the transaction.
-    pub begin: &'a str,
+    pub(crate) begin: &'a str,
     /// Whose messages; `""` stands for those that go to whoever takes their type.
-    pub consumer: &'a str,
+    pub(crate) consumer: &'a str,
     /// Who leases them, for people who look at the table.
-    pub worker: &'a str,
+    pub(crate) worker: &'a str,
     /// After what time the lease runs out.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
     /// How many at most.
-    pub most: usize,
+    pub(crate) most: usize,
 }
 
 /// A lease of one message. Displays as its token, which no other lease of any row has.
@@ -68,7 +68,7 @@ impl fmt::Display for Nonce {
 
 /// How a stored message ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     /// It was processed.
     Done,
     /// It is a dead letter.
@@ -78,31 +78,30 @@ pub enum Ending {
 }
 
 /// A message leased to one process.
-pub struct LeasedMessage {
+pub(crate) struct LeasedMessage {
     /// Its lease.
-    pub lease: Lease,
+    pub(crate) lease: Lease,
     /// The id under which its consumer claims it.
-    pub message_id: String,
+    pub(crate) message_id: String,
     /// The source that delivered it first.
-    pub source: String,
+    pub(crate) source: String,
     /// The message; an error when somebody changed what was stored.
-    pub envelope: Result<Envelope, InvalidDocument>,
+    pub(crate) envelope: Result<Envelope, InvalidDocument>,
     /// Its payload as stored.
-    pub payload: Bytes,
+    pub(crate) payload: Bytes,
     /// The aggregate whose head it is.
-    pub aggregate: Option<Aggregate>,
+    pub(crate) aggregate: Option<Aggregate>,
     /// The time since it was stored on receipt; `None` if it was parked after a failure.
-    pub age: Option<Duration>,
+    pub(crate) age: Option<Duration>,
     /// How many earlier leases ran out. Under each an attempt may have begun.
-    pub lost_leases: u32,
+    pub(crate) lost_leases: u32,
     /// The time since it was parked, released or replayed; `None` if it never was.
-    pub waited: Option<Duration>,
+    pub(crate) waited: Option<Duration>,
 }
 
 impl LeasedMessage {
     /// Of a row without a consumer: the one that it is for all the same, because its dead letter had no usable id.
-    #[must_use]
-    pub fn only_for(&self) -> Option<&str> {
+    pub(crate) fn only_for(&self) -> Option<&str> {
         self.message_id.splitn(3, ':').nth(2)
     }
 
@@ -144,7 +143,7 @@ impl fmt::Debug for LeasedMessage {
 }
 
 /// How a database leases.
-pub trait Leasing: Sessions {
+pub(crate) trait Leasing: Sessions {
     /// Leases the messages that have been due longest, in a transaction of its own.
     fn lease(
         conn: &mut Self::Connection,
@@ -204,13 +203,13 @@ fn token_list(leases: &[Lease]) -> String {
 /// In a worker's transaction, which must be rolled back after `false`: a lease was lost.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Locks a row, so that its lease can neither be lost nor renewed until the transaction ends.
-    pub async fn hold(&mut self, lease: Lease) -> sqlx::Result<bool> {
+    pub(crate) async fn hold(&mut self, lease: Lease) -> sqlx::Result<bool> {
         let held = format!("{} {}", are_held(&[lease]), Db::FOR_UPDATE);
         Ok(!self.ids(&held).await?.is_empty())
     }
 
     /// Ends stored messages.
-    pub async fn end(&mut self, leases: &[Lease], ending: Ending) -> sqlx::Result<bool> {
+    pub(crate) async fn end(&mut self, leases: &[Lease], ending: Ending) -> sqlx::Result<bool> {
         let (status, unblocks, is_done) = match ending {
             Ending::Done => ("done", "true", "true"),
             Ending::Dead => ("dead", "true", "false"),
@@ -233,12 +232,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 /// For all the workers of a process. Rows that somebody has locked are passed over.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// The rows that still have these leases.
-    pub async fn still_held(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
+    pub(crate) async fn still_held(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
         self.ids(&are_held(leases)).await
     }
 
     /// Lets leases last for `duration` from now.
-    pub async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
+    pub(crate) async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
         let (ids, duration) = (
             self.updatable_ids(leases).await?,
             duration.as_micros().to_string(),
@@ -261,7 +260,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Ends leases: the messages are due again after `delay`, or get their old places.
-    pub async fn release(&mut self, leases: &[Lease], delay: Option<Duration>) -> sqlx::Result<()> {
+    pub(crate) async fn release(
+        &mut self,
+        leases: &[Lease],
+        delay: Option<Duration>,
+    ) -> sqlx::Result<()> {
         let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
             Some(due) => format!(
                 "{RELEASED}, stored_at = {}, next_attempt_at = {due}",
@@ -275,7 +278,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Marks stored messages as done whose claims are committed.
-    pub async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
+    pub(crate) async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
         let ids = self.updatable_ids(leases).await?;
         let update = Db::sql(self.statements)
             .mark_done
@@ -284,7 +287,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Deletes parked messages that are finished.
-    pub async fn remove(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
+    pub(crate) async fn remove(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
         let unlocked = self
             .ids(&format!("{} {}", are_held(leases), Db::SKIP_LOCKED))
             .await?;
@@ -295,7 +298,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Releases leases of any consumer that have run out, a thousand at most, and returns how many. Their messages get
     /// their old places among those that are due. One process does this at a time.
-    pub async fn reap(&mut self) -> sqlx::Result<usize> {
+    pub(crate) async fn reap(&mut self) -> sqlx::Result<usize> {
         lock::<Db>(self.conn, self.statements, "reaper").await?;
         // Without statistics, nearly every row is taken for leased.
         if !Db::BY_INDEX.is_empty() {

@@ -9,7 +9,7 @@ use crate::db::dialect::Dialect;
 
 /// What a listener learns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard<'a> {
+pub(crate) enum Heard<'a> {
     /// It listens from now on.
     Listening,
     /// Messages were stored for this consumer.
@@ -19,7 +19,7 @@ pub enum Heard<'a> {
 }
 
 /// How a database passes notifications.
-pub trait Notifying: Dialect {
+pub(crate) trait Notifying: Dialect {
     /// Whether it does. If not, the methods do nothing.
     const HAS_NOTIFY: bool = false;
 

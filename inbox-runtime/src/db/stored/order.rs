@@ -21,33 +21,31 @@ const IS_OVER: &str = "status IN ('done', 'dead')";
 
 /// An ordering key as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Aggregate(String);
+pub(crate) struct Aggregate(String);
 
 impl Aggregate {
     /// The key itself, or `sha256:` and its hash if it has more than 255 bytes or a NUL.
-    #[must_use]
-    pub fn new(key: &str) -> Self {
+    pub(crate) fn new(key: &str) -> Self {
         Self(storable_key(key).into_owned())
     }
 
     /// The text in the column `ordering_key`.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
 }
 
 /// A head that has ended, and whose turn is to be passed on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Turn {
+pub(crate) struct Turn {
     /// Its row.
-    pub row: i64,
+    pub(crate) row: i64,
     /// Its aggregate.
-    pub aggregate: Aggregate,
+    pub(crate) aggregate: Aggregate,
 }
 
 /// How a database finds the next heads.
-pub trait Advancing: Dialect {
+pub(crate) trait Advancing: Dialect {
     /// The oldest waiting row of each of these aggregates that has no head.
     fn next_heads(
         rows: &mut StoredRows<'_, Self>,
@@ -80,14 +78,14 @@ pub(in crate::db) fn first_in_line(table: &str, consumer: &str, key: &str) -> St
 
 impl<Db: Advancing> StoredRows<'_, Db> {
     /// Takes the lock under which a consumer's aggregates grow and advance.
-    pub async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
+    pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await
     }
 
     /// Gives each of these aggregates a head if it has none. Needs [the lock](Self::lock_order).
     ///
     /// Returns `false` if one is left without, because somebody has locked its next row.
-    pub async fn advance(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<bool> {
+    pub(crate) async fn advance(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<bool> {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys.dedup();
@@ -123,7 +121,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Advances the aggregates of heads that have ended, and removes their reminders.
-    pub async fn pass_on(&mut self, consumer: &str, turns: &[Turn]) -> sqlx::Result<()> {
+    pub(crate) async fn pass_on(&mut self, consumer: &str, turns: &[Turn]) -> sqlx::Result<()> {
         let now = Db::CURRENT_TIME;
         let ended = format!(
             "{} AND {IS_OVER}",
@@ -143,7 +141,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Turns that nobody has passed on yet, each with its consumer; a thousand at most.
-    pub async fn forgotten_turns(&mut self) -> sqlx::Result<Vec<(String, Turn)>> {
+    pub(crate) async fn forgotten_turns(&mut self) -> sqlx::Result<Vec<(String, Turn)>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \
              ORDER BY claimed_at LIMIT {AT_ONCE}",

@@ -10,18 +10,18 @@ use crate::db::dialect::Dialect;
 
 /// A message that is to wait in the database.
 #[derive(Debug, Clone, Copy)]
-pub struct WaitingMessage<'a> {
+pub(crate) struct WaitingMessage<'a> {
     /// Consumer and id.
-    pub key: ClaimKey<'a>,
+    pub(crate) key: ClaimKey<'a>,
     /// The source that delivered it.
-    pub source: &'a str,
+    pub(crate) source: &'a str,
     /// The message.
-    pub envelope: &'a Envelope,
+    pub(crate) envelope: &'a Envelope,
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Parks a message for `delay`. A row of its key that is still to be tried stays as it is.
-    pub async fn park(
+    pub(crate) async fn park(
         &mut self,
         message: &WaitingMessage<'_>,
         delay: Duration,
@@ -65,7 +65,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// The payload of the message that is still to be tried under a key.
-    pub async fn open_payload(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Vec<u8>>> {
+    pub(crate) async fn open_payload(
+        &mut self,
+        key: ClaimKey<'_>,
+    ) -> sqlx::Result<Option<Vec<u8>>> {
         let select = format!(
             "SELECT payload FROM {} WHERE {BY_KEY} AND {IS_OPEN}",
             self.table

@@ -15,21 +15,21 @@ const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_a
 
 /// What a look at the table found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Poll {
+pub(crate) struct Poll {
     /// The database's time.
-    pub now: SystemTime,
+    pub(crate) now: SystemTime,
     /// Whether there is work for the reaper: a lease that has run out, or a turn that was not passed on.
-    pub has_stale: bool,
+    pub(crate) has_stale: bool,
     /// For each consumer, whether a message of it is due.
-    pub are_due: Vec<bool>,
+    pub(crate) are_due: Vec<bool>,
     /// How long until another message of any of them is.
-    pub next_due: Option<Duration>,
+    pub(crate) next_due: Option<Duration>,
 }
 
 // These are texts without parameters: planned for the table as it is now, and safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
-    pub async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
+    pub(crate) async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
         let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
         // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
         let in_a_day = Db::now_plus("86400000000");
@@ -72,7 +72,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Moves to the present what was stored or leased more than `tolerance` in the future, by a clock that has been
     /// set back since: the message is due unless it names a time itself, the lease lasts for `lease` from now. Takes a
     /// thousand of each at most, and returns whether there may be more.
-    pub async fn redate(
+    pub(crate) async fn redate(
         &mut self,
         consumers: &[Option<ConsumerName>],
         tolerance: Duration,

@@ -19,13 +19,13 @@ const LATEST: u128 = 253_370_764_800_000_000;
 
 /// A message to store.
 #[derive(Debug, Clone, Copy)]
-pub struct Received<'a> {
+pub(crate) struct Received<'a> {
     /// The message, and who it is for.
-    pub message: WaitingMessage<'a>,
+    pub(crate) message: WaitingMessage<'a>,
     /// What it stays in order with.
-    pub aggregate: Option<&'a Aggregate>,
+    pub(crate) aggregate: Option<&'a Aggregate>,
     /// When it is due; `None`: at once.
-    pub not_before: Option<SystemTime>,
+    pub(crate) not_before: Option<SystemTime>,
 }
 
 impl Received<'_> {
@@ -37,15 +37,15 @@ impl Received<'_> {
 
 /// The message that has the id of a received one already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Known {
+pub(crate) struct Known {
     /// Whether it is a dead letter. Otherwise it was processed, or is still to be.
-    pub is_dead: bool,
+    pub(crate) is_dead: bool,
     /// Whether the received one is no true copy.
-    pub has_other_payload: bool,
+    pub(crate) has_other_payload: bool,
 }
 
 /// How a database takes many messages at once.
-pub trait Storing: Dialect {
+pub(crate) trait Storing: Dialect {
     /// Returns the `find_copies` statement for these ids of a consumer.
     fn find_copies<'a>(
         statements: &Self::Statements,
@@ -101,7 +101,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ///
     /// One with an aggregate waits for [`advance`](Self::advance). A copy that is stored at the same moment makes
     /// this fail with a unique violation, and is known at the next try.
-    pub async fn store(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+    pub(crate) async fn store(
+        &mut self,
+        batch: &[Received<'_>],
+    ) -> sqlx::Result<Vec<Option<Known>>> {
         let known = self.known(batch).await?;
         let new = batch
             .iter()

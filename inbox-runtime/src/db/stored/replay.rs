@@ -47,7 +47,7 @@ pub struct ReplayRecord {
 
 impl Scan<'_> {
     /// Leaves out what a replay has queued, and what was not done when it began.
-    pub fn continue_replay(&mut self, record: &ReplayRecord) {
+    pub(crate) fn continue_replay(&mut self, record: &ReplayRecord) {
         self.after = record.last_row;
         self.end_by(record.started_at);
         if record.finished_at.is_some() {
@@ -58,7 +58,7 @@ impl Scan<'_> {
 
 impl<'c, Db: Advancing> StoredRows<'c, Db> {
     /// The record of a replay.
-    pub async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
+    pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
             "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE {BY_ID}",
             Db::epoch_microseconds("started_at"),
@@ -81,7 +81,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     }
 
     /// Locks the record under the request's id, after making it if there is none.
-    pub async fn lock_replay(
+    pub(crate) async fn lock_replay(
         &mut self,
         request: ReplayRequest<'_>,
         filter: &Filter,
@@ -115,7 +115,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     }
 
     /// Adds a batch to a record that is locked; an empty batch finishes it.
-    pub async fn advance_replay(
+    pub(crate) async fn advance_replay(
         &mut self,
         record: &ReplayRecord,
         batch: &[RowKey],
@@ -143,7 +143,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
 
     /// Makes done rows due again, each in the line of its aggregate. After `false` the transaction must be rolled back:
     /// one of them is no longer done.
-    pub async fn requeue_done(&mut self, batch: &[RowKey]) -> sqlx::Result<bool> {
+    pub(crate) async fn requeue_done(&mut self, batch: &[RowKey]) -> sqlx::Result<bool> {
         // Sorted, so that two replays take the locks in the same order.
         let mut aggregates = BTreeMap::<_, Vec<_>>::new();
         for row in batch {

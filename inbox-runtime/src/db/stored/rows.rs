@@ -1,7 +1,5 @@
 //! The table of stored messages on one connection, and what its statements share.
 
-use std::fmt;
-
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Answers, changed};
 
@@ -13,7 +11,7 @@ pub(super) const AT_ONCE: usize = 1000;
 /// # Errors
 ///
 /// Every method fails with what the database answers.
-pub struct StoredRows<'c, Db: Dialect> {
+pub(crate) struct StoredRows<'c, Db: Dialect> {
     pub(in crate::db) conn: &'c mut Db::Connection,
     pub(in crate::db) statements: &'c Db::Statements,
     pub(in crate::db) table: &'c str,
@@ -21,7 +19,7 @@ pub struct StoredRows<'c, Db: Dialect> {
 
 impl<'c, Db: Dialect> StoredRows<'c, Db> {
     /// The table on this connection.
-    pub fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).messages;
         Self {
             conn,
@@ -70,11 +68,5 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
     ) -> sqlx::Result<usize> {
         let unlocked = self.unlocked(condition).await?;
         self.update(changes, &unlocked).await
-    }
-}
-
-impl<Db: Dialect> fmt::Debug for StoredRows<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StoredRows").field(&self.table).finish()
     }
 }

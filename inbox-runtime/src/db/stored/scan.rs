@@ -22,7 +22,7 @@ const RECEIVED: &str = "COALESCE(received_at, stored_at)";
 
 /// How the messages of a scan have ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub(crate) enum Ended {
     /// They were processed.
     Done,
     /// They are dead letters, whether or not they stop their aggregates.
@@ -31,7 +31,7 @@ pub enum Ended {
 
 /// What is left of the matching messages, in the order of receipt.
 #[derive(Debug, Clone)]
-pub struct Scan<'a> {
+pub(crate) struct Scan<'a> {
     filter: &'a Filter,
     ended: Ended,
     pub(super) ended_by: Option<SystemTime>,
@@ -43,8 +43,7 @@ pub struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     /// All of it.
-    #[must_use]
-    pub const fn new(filter: &'a Filter, ended: Ended) -> Self {
+    pub(crate) const fn new(filter: &'a Filter, ended: Ended) -> Self {
         Self {
             filter,
             ended,
@@ -60,7 +59,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Leaves out this row and those before it.
-    pub const fn continue_after(&mut self, row: &RowKey) {
+    pub(crate) const fn continue_after(&mut self, row: &RowKey) {
         self.after = row.id;
     }
 
@@ -125,19 +124,18 @@ impl<'a> Scan<'a> {
 
 /// What identifies a stored message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RowKey {
+pub(crate) struct RowKey {
     pub(super) id: i64,
     /// The consumer that it is stored for.
-    pub consumer: String,
+    pub(crate) consumer: String,
     /// The id under which that consumer claims it.
-    pub message_id: String,
+    pub(crate) message_id: String,
     pub(super) ordering_key: Option<String>,
 }
 
 impl RowKey {
     /// The key of its claim.
-    #[must_use]
-    pub fn claim_key(&self) -> ClaimKey<'_> {
+    pub(crate) fn claim_key(&self) -> ClaimKey<'_> {
         ClaimKey {
             consumer: &self.consumer,
             message_id: &self.message_id,
@@ -170,17 +168,17 @@ pub struct StoredEntry {
 
 /// What a handler gets of a stored message.
 #[derive(Debug)]
-pub struct StoredContent {
+pub(crate) struct StoredContent {
     /// The source that delivered it.
-    pub source: String,
+    pub(crate) source: String,
     /// The message; an error when somebody changed what was stored.
-    pub envelope: Result<Envelope, InvalidDocument>,
+    pub(crate) envelope: Result<Envelope, InvalidDocument>,
 }
 
 /// These lock nothing.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Counts the rows of a scan, and lets it end with the last of them, so that new messages do not prolong it.
-    pub async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
+    pub(crate) async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
         let row = scan
             .query::<Db>("count(*), max(id)", self.table, "")
             .one(self.conn)
@@ -190,7 +188,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// The last rows of a scan, the latest first.
-    pub async fn latest(&mut self, scan: &Scan<'_>, limit: u32) -> sqlx::Result<Vec<StoredEntry>> {
+    pub(crate) async fn latest(
+        &mut self,
+        scan: &Scan<'_>,
+        limit: u32,
+    ) -> sqlx::Result<Vec<StoredEntry>> {
         let columns = format!("{KEY}, message_type, {}", Db::epoch_microseconds(RECEIVED));
         let select = scan.query::<Db>(
             &columns,
@@ -209,7 +211,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// The next rows of a scan. None, and only that, means that it is through.
-    pub async fn next_rows(&mut self, scan: &Scan<'_>, limit: usize) -> sqlx::Result<Vec<RowKey>> {
+    pub(crate) async fn next_rows(
+        &mut self,
+        scan: &Scan<'_>,
+        limit: usize,
+    ) -> sqlx::Result<Vec<RowKey>> {
         let (mut after, through) = (scan.after, scan.through);
         let in_order = format!("ORDER BY id LIMIT {limit}");
         loop {
@@ -238,7 +244,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Those of these rows that still exist, with their messages.
-    pub async fn contents(
+    pub(crate) async fn contents(
         &mut self,
         keys: &[RowKey],
     ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {

@@ -52,7 +52,7 @@ fn is_delayed<Db: Dialect>() -> String {
 
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists them by consumer, the next first.
-    pub async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
+    pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
         let select = query::<Db>(
             filter,
             format!(
@@ -82,7 +82,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Counts those that [`end_delays`](Self::end_delays) would take.
-    pub async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
+    pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
         let rows = format!(
             "{} WHERE {} AND {}",
             self.table,
@@ -97,7 +97,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Makes a thousand of them due now, of those behind the row `after`. Returns how many, and the last.
-    pub async fn end_delays(
+    pub(crate) async fn end_delays(
         &mut self,
         filter: &Filter,
         after: i64,

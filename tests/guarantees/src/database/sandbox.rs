@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{InboxDatabase, Tx};
 use sqlx::{AssertSqlSafe, Pool};
 
@@ -214,7 +215,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
 /// As many workers as `wanted`, or as the database can have.
 #[must_use]
 pub fn workers<Db: InboxDatabase>(wanted: usize) -> usize {
-    Db::MAX_CONCURRENCY.map_or(wanted, |most| wanted.min(most))
+    max_concurrency::<Db>().map_or(wanted, |most| wanted.min(most))
 }
 
 /// SQL with the placeholders `$1`, `$2`, .. in their order, as the database writes them.

@@ -13,6 +13,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::{Handler, HandlerFuture, HandlerSpec, Incoming, Requirements};
+use inbox_runtime::testing::storage::commits_asynchronously;
 use inbox_runtime::{
     Attempt, Batch, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, Tx,
     inbox_handler,
@@ -481,7 +482,7 @@ async fn at_each_packet_in_each_way<Db: Wired>(
         all.push(at_each_packet(dropped, first, Way::Alone, kinds, register).await);
     }
     let mut ways = vec![Way::Alone, Way::Shared, Way::Batches];
-    if Db::COMMITS_ASYNCHRONOUSLY {
+    if commits_asynchronously::<Db>() {
         ways.push(Way::Flush);
     }
     for way in ways {

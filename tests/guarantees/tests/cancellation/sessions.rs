@@ -13,9 +13,9 @@ use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
     Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry, FailureText,
-    Layout, Requisites, Session, TransactionOptions,
+    Layout, Session, TransactionOptions, commits_asynchronously, inspect,
 };
-use inbox_runtime::{Envelope, InboxDatabase, MessageId, Tables};
+use inbox_runtime::{Envelope, MessageId};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 use crate::assertions::{assert_consistent, assert_each_once};
@@ -134,20 +134,12 @@ impl<Db: Answering> Bench<Db> {
     async fn new() -> Self {
         let sandbox = Db::fresh(3).await;
         let claim_timeout = Duration::from_secs(5);
-        let requisites = Requisites {
-            claim_timeout,
-            max_handler: Duration::from_secs(30),
-            behind_pooler: false,
-        };
-        let mut conn = sandbox.pool.acquire().await.unwrap();
-        let found = Db::inspect(&mut conn, &Tables::default(), &requisites).await;
-        let layout = Layout::new(found.unwrap().statements);
+        let layout = inspect(&sandbox.pool).await.unwrap();
         let begin = layout.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout,
             idle_limit: Duration::from_secs(60),
         });
-        drop(conn);
         let (pool, tap) = Db::unhurried(&sandbox).await;
         Self {
             sandbox,
@@ -294,7 +286,7 @@ on_each_database! {
         let bench = Bench::<Db>::new().await;
         let mut drops = 0;
         for which in Work::ALL {
-            if matches!(which, Work::Flushed) && !<Db as InboxDatabase>::COMMITS_ASYNCHRONOUSLY {
+            if matches!(which, Work::Flushed) && !commits_asynchronously::<Db>() {
                 continue;
             }
             for polls in 1.. {

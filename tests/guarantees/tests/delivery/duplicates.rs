@@ -9,6 +9,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
@@ -59,7 +60,7 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let workers = if <Db as inbox_runtime::InboxDatabase>::MAX_CONCURRENCY.is_some() { 1 } else { 8 };
+        let workers = if max_concurrency::<Db>().is_some() { 1 } else { 8 };
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())

@@ -16,7 +16,9 @@ use inbox_runtime::admin::{
     ReplayOutcome,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::storage::{DeadLetter, ExistingEntry, FailureText, Requisites};
+use inbox_runtime::testing::storage::{
+    DeadLetter, ExistingEntry, FailureText, Layout, inspect, store_dead_letter,
+};
 use inbox_runtime::{
     AdminError, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables,
     Tx, inbox_handler,
@@ -26,30 +28,21 @@ use sqlx::Database as _;
 /// Keeps dead letters as the runtime does.
 struct Keeper<'a, Db: TestDatabase> {
     sandbox: &'a Sandbox<Db>,
-    statements: Db::Statements,
+    layout: Layout<Db>,
 }
 
 impl<'a, Db: TestDatabase> Keeper<'a, Db> {
     async fn new(sandbox: &'a Sandbox<Db>) -> Self {
-        let requisites = Requisites {
-            claim_timeout: Duration::from_secs(5),
-            max_handler: Duration::from_secs(30),
-            behind_pooler: false,
-        };
-        let mut conn = sandbox.pool.acquire().await.unwrap();
-        let inspection = Db::inspect(&mut conn, &Tables::default(), &requisites)
-            .await
-            .unwrap();
         Self {
             sandbox,
-            statements: inspection.statements,
+            layout: inspect(&sandbox.pool).await.unwrap(),
         }
     }
 
     /// Keeps a message and answers the number of its entry.
     async fn keep_as(&self, letter: &DeadLetter<'_>, existing: ExistingEntry) -> i64 {
         let mut conn = self.sandbox.pool.acquire().await.unwrap();
-        Db::store_dead_letter(&mut conn, &self.statements, letter, existing)
+        store_dead_letter(&mut *conn, &self.layout, letter, existing)
             .await
             .unwrap();
         drop(conn);

@@ -16,6 +16,7 @@ use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
 use inbox_runtime::handler::{Handler, HandlerSpec, IdFrom, Incoming, Requirements};
 use inbox_runtime::monitor::Condition;
+use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{
     BuildError, HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx,
     inbox_handler, migrate,
@@ -250,7 +251,7 @@ on_each_database! {
             let told = refused.problems().iter().filter(|problem| words.iter().all(|word| problem.contains(word)));
             assert!(told.count() >= 1, "{words:?} in:\n{refused}");
         }
-        if Db::MAX_CONCURRENCY.is_some() {
+        if max_concurrency::<Db>().is_some() {
             assert_reported(&refused, &["concurrency(8)", "at most 1"]);
             assert_reported(&refused, &["::serializable`", here, "isolation serializable"]);
         }

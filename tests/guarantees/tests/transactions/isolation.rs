@@ -12,9 +12,8 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::Step;
-use inbox_runtime::{
-    HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx, inbox_handler,
-};
+use inbox_runtime::testing::storage::max_concurrency;
+use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 /// What the database answered when it was asked for its level.
 #[derive(Clone, Default)]
@@ -191,7 +190,7 @@ macro_rules! at_level {
             #[tokio::test(flavor = "multi_thread")]
             async fn a_dead_letter_that_is_kept_while_its_claim_is_waited_for_blocks_the_id() {
                 // Where one may write at a time, nobody can forget anything while the letter is kept.
-                let writes_alone = <$Db as InboxDatabase>::MAX_CONCURRENCY == Some(1);
+                let writes_alone = max_concurrency::<$Db>() == Some(1);
                 for is_forgotten in [false, true]
                     .into_iter()
                     .take(if writes_alone { 1 } else { 2 })
