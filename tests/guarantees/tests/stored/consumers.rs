@@ -1,4 +1,4 @@
-//! The record of each consumer: its id rules, its retention, and pausing.
+//! The record of each consumer: its id rules and its retention.
 
 use inbox_guarantees::{EventLog, on_each_database};
 use inbox_runtime::handler::IdFrom;
