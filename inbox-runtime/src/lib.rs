@@ -140,8 +140,8 @@ pub use signal::shutdown_signal;
 pub use inbox_core::__private;
 #[doc(inline)]
 pub use inbox_core::{
-    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, MessageId, Publish,
-    Response, State, Steps, Tables, Tx,
+    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, InvalidTableNames,
+    MessageId, Publish, Response, State, Steps, Tables, Tx,
 };
 
 /// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and test it with
@@ -161,9 +161,10 @@ pub mod handler {
     pub use inbox_core::{
         BatchLimits, Batched, CallError, ConsumerName, Database, DecodeError, ExtractError,
         FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
-        HandlerSpec, HandlerSteps, HandlerTx, IdFrom, Incoming, InvalidTime, Isolation, Message,
-        Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase,
-        Savepoint, SharedState, SingleMessage, StateMap, StepsTx, UnreadablePayload,
+        HandlerSpec, HandlerSteps, HandlerTx, IdFrom, IdProblem, Incoming, IntoHandlerError,
+        InvalidConsumerName, InvalidMessageId, InvalidTime, Isolation, Message, Messages, Mode,
+        NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint,
+        SharedState, SingleMessage, StateMap, StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

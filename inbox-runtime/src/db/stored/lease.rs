@@ -106,7 +106,7 @@ impl LeasedMessage {
     }
 
     /// For a row without a consumer, returns `true` if it was parked, and `false` if it is a replayed dead letter.
-    pub fn is_unidentified(&self) -> bool {
+    pub(crate) fn is_unidentified(&self) -> bool {
         self.message_id.starts_with("parked:")
     }
 

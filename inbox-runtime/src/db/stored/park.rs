@@ -40,7 +40,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Parks a message without a consumer and id for `delay`. With `only_for`, no other consumer gets it.
-    pub async fn park_unidentified(
+    pub(crate) async fn park_unidentified(
         &mut self,
         only_for: Option<&str>,
         source: &str,
