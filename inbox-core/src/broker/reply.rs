@@ -8,7 +8,7 @@ use crate::message::Response;
 /// |---|---|---|---|
 /// | no id | dead letter | refused | refused |
 /// | no handler, undecodable, rejected | dead letter | dead letter | refused |
-/// | the handler fails | counted, tried again | counted, nacked; parked once the delays are long | refused |
+/// | the handler fails | counted, tried again | counted, nacked; parked from the fourth attempt on | refused |
 /// | the handler asks for a later try | tried again then | parked | nacked |
 /// | an outage | waits | waits | waits while the client does |
 /// | every message fails permanently | the circuit breaker opens | goes on | goes on |

@@ -61,7 +61,7 @@ impl Action {
     }
 
     /// Excludes messages that fail or are processed after `time`, such as while the operator reads the question.
-    pub(super) fn as_of(mut self, time: SystemTime) -> Self {
+    pub(super) fn limit_to(mut self, time: SystemTime) -> Self {
         if let Self::ReplayAll(filter)
         | Self::DiscardAll(filter)
         | Self::ReplayProcessed { filter, .. } = &mut self

@@ -11,7 +11,8 @@ use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::process::{
-    FEW_ATTEMPTS, Finished, History, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
+    FEW_ATTEMPTS, Fault, Finished, History, LeasedRow, Message, Outcome, Registered, Retry,
+    Revocable as _,
 };
 
 /// The lane of the jobs that have no handler. The lanes of the consumers follow it.
@@ -297,9 +298,9 @@ impl<Db: InboxDatabase> Job<Db> {
             Err(Retry::ProbeFailed { .. } | Retry::Requeue | Retry::Regroup(_)) => return,
             Ok(Finished::DeadLetter(reason)) => !matches!(reason, Rejected | Collision | Blocked),
             // A message counts once, however often it comes back.
-            Err(Retry::Postponed {
-                is_schema_fault, ..
-            }) => is_schema_fault && self.receipt.waited().is_none(),
+            Err(Retry::Postponed { fault, .. }) => {
+                fault == Fault::Schema && self.receipt.waited().is_none()
+            }
             _ => false,
         };
         if is_permanent_failure {

@@ -19,7 +19,8 @@ use crate::backoff::LASTING;
 use crate::db::InboxDatabase;
 use crate::observe::Step;
 use crate::process::{
-    Connection, Invalid, Outcome, Retry, dead_letter_invalid, park, park_unidentified,
+    Connection, FEW_ATTEMPTS, Fault, Invalid, Outcome, Retry, dead_letter_invalid, park,
+    park_unidentified,
 };
 use crate::settings::RetryPolicy;
 
@@ -28,6 +29,9 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The maximum delay for which an HTTP request is kept waiting.
 const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
+
+/// A failed message with a longer delay is parked, because an operator cannot see or retry it at its source.
+const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 
 /// How often a held job checks whether the breaker has closed.
 const BREAKER_CHECK: Duration = Duration::from_secs(1);
@@ -138,25 +142,40 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         send_all(closed).await;
     }
 
-    /// Returns the delay of a job that must wait in the database, because neither memory nor its source can hold it.
+    /// Returns the delay of a job that must wait in the database, and `None` if it waits in memory or at its source.
     pub(super) fn parking_delay(&self, job: &Job<Db>, outcome: Outcome) -> Option<Duration> {
-        let why = outcome.err()?;
+        let (why, peer) = (outcome.err()?, job.receipt.peer);
         let in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
-        let (delay, fits_memory) = match why {
-            // A delay that the handler asked for is not an error, so a webhook sender should not hear of it.
+        let (delay, prefers_database) = match why {
+            // A webhook sender gives up after a few errors, and a delay that the handler asked for is not an error.
             Retry::Failed {
                 delay,
-                is_requested: true,
-            } if job.receipt.peer == Peer::Sender => return Some(delay),
-            Retry::Failed { delay, .. } | Retry::Postponed { delay, .. } => {
-                (delay, delay <= in_memory && delay < job.time_left())
-            }
-            // It makes room in the prefetch for the next probe.
-            Retry::ProbeFailed { retry_after } => (job.probe_delay(retry_after), false),
+                attempts,
+                is_requested,
+            } if peer == Peer::Sender => (
+                delay,
+                is_requested || attempts >= FEW_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE,
+            ),
+            Retry::Failed {
+                delay,
+                is_requested,
+                ..
+            } => (
+                delay,
+                !is_requested && delay > MAX_DELAY_AT_SOURCE.max(in_memory),
+            ),
+            // A broker may count a delayed message against its limit of unacknowledged ones.
+            Retry::Postponed { delay, fault } => (delay, fault == Fault::Connection),
+            Retry::ProbeFailed { retry_after } => (job.probe_delay(retry_after), true),
             _ => return None,
         };
-        let may_park = job.receipt.peer != Peer::Client;
-        (may_park && !fits_memory && !job.source_can_delay(delay, why)).then_some(delay)
+        // A probe must make room in the prefetch for the next one.
+        let fits_memory = delay <= in_memory
+            && delay < job.time_left()
+            && !matches!(why, Retry::ProbeFailed { .. });
+        let must_park = (prefers_database && job.row().is_none())
+            || !(fits_memory || job.source_can_delay(delay, why));
+        (must_park && peer != Peer::Client).then_some(delay)
     }
 
     pub(super) async fn park(&mut self, job: &mut Job<Db>, id: &MessageId, delay: Duration) {

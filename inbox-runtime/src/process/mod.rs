@@ -30,7 +30,7 @@ pub(crate) use exclusive::{Exclusive, Permit};
 pub(crate) use group::{Group, Lookahead, NextGroup, NoLookahead, claims};
 pub(crate) use handler::{Registered, handler_of_row, listens_to, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};
-pub(crate) use outcome::{Finished, Outcome, Retry};
+pub(crate) use outcome::{Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
     Invalid, dead_letter_invalid, dead_letter_other_payload, park, park_unidentified,

@@ -23,7 +23,11 @@ pub(crate) enum Finished {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
     /// The handler failed. `is_requested` is `true` if it chose the delay itself.
-    Failed { delay: Duration, is_requested: bool },
+    Failed {
+        delay: Duration,
+        attempts: u32,
+        is_requested: bool,
+    },
     /// The message was a [probe](super::Message::is_probe), and it failed.
     ProbeFailed { retry_after: Option<Duration> },
     /// The transaction conflicted with another one.
@@ -31,10 +35,7 @@ pub(crate) enum Retry {
     /// The connection failed under the handler.
     LostConnection,
     /// A lasting fault affects this message but perhaps not others, so it should make room for them.
-    Postponed {
-        delay: Duration,
-        is_schema_fault: bool,
-    },
+    Postponed { delay: Duration, fault: Fault },
     /// Another process is handling a copy, or has taken over the lease.
     InProgressElsewhere,
     /// The database or the configuration failed. Without a delay, the usual backoff applies.
@@ -49,6 +50,19 @@ pub(crate) enum Retry {
     Requeue,
     /// The message can run immediately, in a group of at most this size.
     Regroup(usize),
+}
+
+/// A cause of failure for which the message is not responsible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Conflict,
+    Connection,
+    Outage,
+    Schema,
+    /// One of the inbox's own statements failed.
+    OwnStatement,
+    /// An argument of the handler cannot be provided.
+    Configuration,
 }
 
 impl Retry {

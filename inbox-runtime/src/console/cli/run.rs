@@ -339,7 +339,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let (admin, output) = (&self.admin, &mut *self.output);
         let (by, action) = (
             operator_name(self.options)?,
-            action.as_of(admin.now().await?),
+            action.limit_to(admin.now().await?),
         );
         if let Some(confirmation) = action.confirmation(admin).await? {
             if confirmation.count > 0 && !self.options.yes && !confirm(&confirmation.text) {

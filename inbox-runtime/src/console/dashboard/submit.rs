@@ -25,7 +25,10 @@ pub(super) async fn change<Db: InboxDatabase>(
 ) -> Result<Response, PageError> {
     let now = admin.now().await?;
     let as_of = form.time("as_of")?.unwrap_or(now);
-    let (action, mut back) = (action(form)?.as_of(as_of), request.params.without("done"));
+    let (action, mut back) = (
+        action(form)?.limit_to(as_of),
+        request.params.without("done"),
+    );
     if form.get("sure").is_none()
         && let Some(confirmation) = action.confirmation(admin).await?
     {

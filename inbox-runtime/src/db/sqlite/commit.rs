@@ -46,7 +46,7 @@ impl Committing for Sqlite {
         let outcome = match Self::commit(conn, statements, state).await {
             Ok(()) => CommitOutcome::Committed,
             // Somebody reads the file, which is not the message's fault.
-            Err(error) if Sqlite::classify(&error) == ErrorClass::Transient => {
+            Err(error) if Self::classify(&error) == ErrorClass::Transient => {
                 CommitOutcome::Failed(error)
             }
             Err(error) if is_known_rollback(&error) => CommitOutcome::Refused(error),

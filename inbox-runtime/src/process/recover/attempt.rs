@@ -70,6 +70,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     }
     Err(Retry::Failed {
         delay,
+        attempts,
         is_requested: retry_after.is_some(),
     })
 }

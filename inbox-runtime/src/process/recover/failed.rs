@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::__private::ErrorClass;
 use inbox_core::Reply;
 
-use super::policy::{Action, Facts, Fault, decide};
+use super::policy::{Action, Facts, decide};
 use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
 use crate::db::{DeadLetterReason, FoundClaim, InboxDatabase};
@@ -15,7 +15,7 @@ use crate::process::failure::Failure;
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
 use crate::process::message::Message;
-use crate::process::outcome::{Outcome, Retry};
+use crate::process::outcome::{Fault, Outcome, Retry};
 use crate::wording::place;
 
 /// The delay when an argument of the handler cannot be provided.
@@ -94,6 +94,7 @@ async fn apply_policy<Db: InboxDatabase>(
             Err(match retry_after {
                 Some(delay) => Retry::Failed {
                     delay,
+                    attempts: 0,
                     is_requested: true,
                 },
                 None => message.refuse(Reply::Failed),
@@ -184,8 +185,5 @@ fn postpone<Db: InboxDatabase>(
         ),
         _ => tracing::warn!(failure, "the database was not available to the handler"),
     }
-    Retry::Postponed {
-        delay,
-        is_schema_fault: fault == Fault::Schema,
-    }
+    Retry::Postponed { delay, fault }
 }

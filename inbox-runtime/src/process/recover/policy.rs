@@ -7,6 +7,7 @@ use inbox_core::HandlerError;
 
 use crate::backoff::LASTING;
 use crate::process::failure::FailureKind;
+use crate::process::outcome::Fault;
 
 /// The facts about a message that failed alone in its transaction.
 #[derive(Debug, Clone, Copy)]
@@ -41,19 +42,6 @@ pub(super) enum Action {
         retry_after: Option<Duration>,
         is_permanent: bool,
     },
-}
-
-/// A cause of failure for which the message is not responsible.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
-    Conflict,
-    Connection,
-    Outage,
-    Schema,
-    /// One of the inbox's own statements failed.
-    OwnStatement,
-    /// An argument of the handler cannot be provided.
-    Configuration,
 }
 
 /// Decides what to do about a failure. The database's error takes precedence over what the handler made of it.

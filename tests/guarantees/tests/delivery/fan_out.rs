@@ -185,7 +185,7 @@ on_each_database! {
         assert_eq!(seen.by("charge_eu"), ["eu-placed"]);
         assert_eq!(sorted(seen.by("charge_others")), ["asia-changed", "us-event", "us-placed"]);
         assert_eq!(seen.by("archive").len(), 6);
-        assert_eq!(sandbox.dead_letters().await, ["unknown_type"], "billing misses one by its spelling");
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -387,9 +387,11 @@ on_each_database! {
             inbox_guarantees::eventually("the attempt", || async {
                 calls.of("billing").len() >= attempt
             }).await;
+            if attempt == 3 {
+                all_acked(&broker).await;
+            }
             running.stop().await;
         }
-        all_acked(&broker).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
         assert_eq!(sandbox.claims("m-1").await, 2);
         let billing = calls.of("billing");

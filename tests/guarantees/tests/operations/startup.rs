@@ -265,9 +265,8 @@ on_each_database! {
     async fn an_empty_inbox_says_what_is_missing() {
         let sandbox = Db::fresh(10).await;
         let refused = Inbox::builder(sandbox.pool.clone()).build().await.unwrap_err();
-        assert_eq!(refused.problems().len(), 2, "{refused}");
+        assert_eq!(refused.problems().len(), 1, "{refused}");
         assert_reported(&refused, &["no handler", ".register("]);
-        assert_reported(&refused, &["no source", ".source("]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

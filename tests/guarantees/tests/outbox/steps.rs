@@ -253,7 +253,7 @@ async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
     let (scene, card) = with_card::<MySql>().await;
     let packet = MySql::number(
         &scene.sandbox.pool,
-        "SELECT CAST(max_allowed_packet AS SIGNED)",
+        "SELECT CAST(@@max_allowed_packet AS SIGNED)",
     )
     .await;
     let running =

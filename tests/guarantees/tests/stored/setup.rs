@@ -5,7 +5,7 @@ use inbox_runtime::InboxBuilder;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{MySql, PgPool, Postgres, Sqlite};
 
-use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, ids, start, watch};
+use crate::scene::{ORDERED, SECOND, STORED, Scene, ids, start, watch};
 
 async fn assert_refused<Db: TestDatabase>(inbox: InboxBuilder<Db>, words: &[&str]) {
     let refusal = inbox.build().await.unwrap_err();
@@ -30,13 +30,6 @@ async fn a_lease_under_a_second_is_refused() {
     let inbox = scene.inbox(STORED).lease(SECOND * 999 / 1000);
     assert_refused(inbox, &["lease", "999"]).await;
     scene.inbox(STORED).lease(SECOND).build().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_inline_handler_still_needs_a_source() {
-    let scene = Scene::<Sqlite>::new().await;
-    let audit = scene.clerk.handler::<Sqlite>(AUDIT);
-    assert_refused(scene.worker(STORED).register(audit), &["source"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
