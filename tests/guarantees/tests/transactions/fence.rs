@@ -490,9 +490,8 @@ mod on_postgres {
         let script = Script::default().always("m-1", [run("DEALLOCATE ALL")]);
         let handler = InBatches(charge::handler());
         let trial = Trial::of(Postgres::fresh(4).await, script, handler).await;
-        assert_eq!(trial.reasons("m-1").await, ["attempts_exhausted"]);
         assert_eq!(trial.reasons("m-2").await, [""; 0]);
-        trial.common().await;
+        trial.parked(&["does not exist"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
