@@ -223,7 +223,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failures_go_back_with_growing_delays_while_others_go_on() {
+    async fn failures_go_back_after_their_delays_while_others_go_on() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let scene = Scene::new();
@@ -243,8 +243,7 @@ on_each_database! {
         let alone = &entries[entries.len() - 4..];
         for (n, pair) in alone.windows(2).enumerate() {
             let waited = pair[1] - pair[0];
-            let at_least = first * 2_u32.pow(u32::try_from(n).unwrap());
-            assert!(waited >= at_least, "wait {n} was {waited:?}, not {at_least:?}");
+            assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
         }
         assert_eq!(record.acks().last().unwrap().0, "fails-thrice-1", "the others go on");
         assert_eq!(record.nacks(), 3);

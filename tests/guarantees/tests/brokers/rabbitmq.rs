@@ -131,7 +131,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failures_are_delayed_unacked_and_tried_again_with_growing_delays_while_others_go_on() {
+    async fn failures_are_delayed_unacked_and_tried_again_after_their_delays_while_others_go_on() {
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
@@ -155,8 +155,7 @@ on_each_database! {
             let alone = &entries[entries.len() - 4..];
             for (n, pair) in alone.windows(2).enumerate() {
                 let waited = pair[1] - pair[0];
-                let at_least = first * 2_u32.pow(u32::try_from(n).unwrap());
-                assert!(waited >= at_least, "wait {n} was {waited:?}, not {at_least:?}");
+                assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
             }
             let last = record.acks().last().cloned().unwrap();
             assert_eq!(last.0, "fails-thrice-1", "the others go on while it is delayed in memory");

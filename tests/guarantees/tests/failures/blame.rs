@@ -181,6 +181,11 @@ async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     .await;
     stage.publish("long");
     stage.deliver("short").await;
+    // After its fourth loss, the long one is parked.
+    eventually("both are booked", || async {
+        sandbox.ledger_total().await == 2
+    })
+    .await;
     assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
     sandbox
         .assert_stored_exactly(["long", "short"].map(String::from))
