@@ -227,7 +227,7 @@ pub enum Claimed {
         /// What [`Session::find_claim`](crate::db::Session::find_claim) recognises this transaction by.
         mark: Option<String>,
     },
-    /// Nothing was inserted. [`Session::existing`](crate::db::Session::existing) must confirm that the claim exists,
+    /// Nothing was inserted. `Session::existing` must confirm that the claim exists,
     /// because a trigger can swallow an insert.
     Duplicate,
 }

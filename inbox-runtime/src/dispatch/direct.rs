@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use inbox_core::{Envelope, IdFrom, MessageId};
@@ -16,7 +16,7 @@ use tracing::instrument::WithSubscriber as _;
 
 use super::dispatcher::Identity;
 use super::job::Unrouted;
-use super::route::Route;
+use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
 use crate::db::InboxDatabase;
@@ -32,6 +32,9 @@ pub(crate) const DIRECT: &str = "direct";
 /// The maximum number of passes that ask for an immediate repeat, within one call.
 const MAX_REPEATS: u32 = 3;
 
+/// The number of unfinished messages whose history is kept between calls.
+const MAX_HISTORIES: usize = 4096;
+
 /// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, also while the inbox runs.
 ///
 /// It is cheap to clone. Get one from [`Inbox::processor`](crate::Inbox::processor).
@@ -44,6 +47,10 @@ struct Shared<Db: InboxDatabase> {
     sources: Vec<Route<Db>>,
     calls: TaskTracker,
     in_flight: InFlight,
+    /// What the next call for a message must know about the failures that the database has not recorded.
+    histories: Mutex<HashMap<Identity, History>>,
+    /// Makes calls take turns on a database with one writer. Otherwise, calls that wait to write could exhaust the pool.
+    single_writer: tokio::sync::Mutex<()>,
 }
 
 /// A message for [`Inbox::process`](crate::Inbox::process), with details about its delivery.
@@ -163,6 +170,8 @@ impl<Db: InboxDatabase> Processor<Db> {
             sources,
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
+            histories: Mutex::default(),
+            single_writer: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -210,27 +219,25 @@ impl<Db: InboxDatabase> Processor<Db> {
 
 impl<Db: InboxDatabase> Shared<Db> {
     async fn process(&self, request: &ProcessRequest) -> Result<Outcome, ProcessError> {
-        let (route, handlers) = self.route(request)?;
+        let (route, subscribers) = self.route(request)?;
+        let _turn = match Db::MAX_CONCURRENCY {
+            Some(1) => Some(self.single_writer.lock().await),
+            _ => None,
+        };
         let mut call = Call {
             conn: Connection::new(&self.cx).without_waiting(),
             route,
             request,
         };
         let mut outcome = Outcome::Ignored;
-        if handlers.is_empty()
+        if subscribers.is_empty()
             && let Unrouted::NoHandler(why) = without_handler(route, &request.envelope, None)
         {
-            outcome = call.run(Err((None, Invalid::NoHandler(why)))).await;
+            let target = Err((None, Invalid::NoHandler(why)));
+            outcome = call.run(target, &mut History::default()).await;
         }
-        for handler in handlers {
-            outcome = outcome.max(match route.id_of(&request.envelope, handler.spec.id) {
-                Ok(id) => {
-                    let identity = (handler.consumer.clone(), id.clone());
-                    let _in_flight = self.in_flight.enter(identity, &mut call.conn).await;
-                    call.run(Ok((handler, id))).await
-                }
-                Err(problem) => call.run(Err((Some(handler), Invalid::NoId(problem)))).await,
-            });
+        for subscriber in subscribers {
+            outcome = outcome.max(self.run_handler(&mut call, subscriber).await);
         }
         call.conn.release().await;
         if call.conn.take_lost_commits() {
@@ -239,11 +246,45 @@ impl<Db: InboxDatabase> Shared<Db> {
         Ok(outcome)
     }
 
+    async fn run_handler(&self, call: &mut Call<'_, Db>, subscriber: &Subscriber<Db>) -> Outcome {
+        let handler = &*subscriber.handler;
+        let id = match call.route.id_of(&call.request.envelope, handler.spec.id) {
+            Ok(id) => id,
+            Err(problem) => {
+                let target = Err((Some(handler), Invalid::NoId(problem)));
+                return call.run(target, &mut History::default()).await;
+            }
+        };
+        let identity = (handler.consumer.clone(), id.clone());
+        let _in_flight = self.in_flight.enter(identity.clone(), &mut call.conn).await;
+        let mut history = self.histories().remove(&identity).unwrap_or_default();
+        let outcome = call.run(Ok((handler, id)), &mut history).await;
+        match outcome {
+            // Replays run through the workers, and may have opened the breaker.
+            Outcome::Processed => _ = subscriber.breaker.on_success(Instant::now()),
+            Outcome::Retry(_) if history.has_unwritten_state() || history.uncounted_tries > 0 => {
+                let mut histories = self.histories();
+                if histories.len() >= MAX_HISTORIES {
+                    histories.retain(|_, history| history.has_unwritten_state());
+                }
+                histories.insert(identity, history);
+            }
+            _ => {}
+        }
+        outcome
+    }
+
+    fn histories(&self) -> MutexGuard<'_, HashMap<Identity, History>> {
+        self.histories
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the route of a request, and the handlers that take its message.
     fn route(
         &self,
         request: &ProcessRequest,
-    ) -> Result<(&Route<Db>, Vec<&Registered<Db>>), ProcessError> {
+    ) -> Result<(&Route<Db>, Vec<&Subscriber<Db>>), ProcessError> {
         let route = match &request.source {
             None => &self.direct,
             Some(name) => {
@@ -255,9 +296,9 @@ impl<Db: InboxDatabase> Shared<Db> {
             }
         };
         let type_name = request.envelope.type_name();
-        let mut handlers = Vec::new();
+        let mut subscribers = Vec::new();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
-            let (handler, spec) = (&*subscriber.handler, &subscriber.handler.spec);
+            let spec = &subscriber.handler.spec;
             if spec.is_stored() {
                 return Err(ProcessError::StoredHandler { handler: spec.name });
             }
@@ -269,12 +310,14 @@ impl<Db: InboxDatabase> Shared<Db> {
                     name: scoped.source.clone(),
                 });
             }
-            handlers.push(handler);
+            subscribers.push(&**subscriber);
         }
-        for handler in &handlers {
-            handler.count_delivery(&route.source, type_name.as_deref());
+        for subscriber in &subscribers {
+            subscriber
+                .handler
+                .count_delivery(&route.source, type_name.as_deref());
         }
-        Ok((route, handlers))
+        Ok((route, subscribers))
     }
 }
 
@@ -329,10 +372,10 @@ struct Call<'a, Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Call<'_, Db> {
     /// Makes passes for one consumer until the message is finished or has to wait.
-    async fn run(&mut self, target: Target<'_, Db>) -> Outcome {
-        let (mut history, mut repeats) = (History::default(), 0);
+    async fn run(&mut self, target: Target<'_, Db>, history: &mut History) -> Outcome {
+        let mut repeats = 0;
         loop {
-            let why = match self.pass(&target, &mut history).await {
+            let why = match self.pass(&target, history).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
                 Ok(Finished::DeadLetter(_)) => return Outcome::DeadLettered,
@@ -355,10 +398,6 @@ impl<Db: InboxDatabase> Call<'_, Db> {
 
     async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
         let (route, request, conn) = (self.route, self.request, &mut self.conn);
-        // Concurrent calls on a database with one writer queue here, without a connection, because its lock is not fair.
-        if Db::MAX_CONCURRENCY == Some(1) {
-            conn.release().await;
-        }
         let permit = conn.cx.turn_to_write().await;
         let (handler, id, outcome) = match target {
             Ok((handler, id)) => {

@@ -9,6 +9,7 @@ use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
+use crate::backoff::LASTING;
 use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::process::{
     FEW_ATTEMPTS, Fault, Finished, History, LeasedRow, Message, Outcome, Registered, Retry,
@@ -299,7 +300,11 @@ impl<Db: InboxDatabase> Job<Db> {
             Ok(Finished::DeadLetter(reason)) => !matches!(reason, Rejected | Collision | Blocked),
             // A message counts once, however often it comes back.
             Err(Retry::Postponed { fault, .. }) => {
-                fault == Fault::Schema && self.receipt.waited().is_none()
+                let earlier_tries = self
+                    .receipt
+                    .earlier_deliveries
+                    .saturating_add(self.history.uncounted_tries);
+                fault == Fault::Schema && self.receipt.waited().is_none() && earlier_tries < LASTING
             }
             _ => false,
         };

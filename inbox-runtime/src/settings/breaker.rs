@@ -14,7 +14,7 @@ use crate::wording::out_of_range;
 /// | open | Messages stay unacknowledged, so the broker stops delivering when the prefetch is full. [`Health`](crate::monitor::Health) shows an alert. |
 /// | half-open | Once per [`probe_interval`](Self::probe_interval), one message runs. If it succeeds, the breaker closes. If it fails, it is parked without spending an attempt. |
 ///
-/// A permanent failure is a message that has no handler or id, cannot be decoded, runs out of attempts, or keeps failing
+/// A permanent failure is a message that has no handler or id, cannot be decoded, runs out of attempts, or, in inline mode, keeps failing
 /// because of the schema. [Rejections](crate::HandlerError::reject) never count. The breaker applies only to messages from
 /// brokers and from the database, and its state is local to the process.
 ///

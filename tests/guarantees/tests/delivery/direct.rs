@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
-use inbox_guarantees::script::{Script, Step};
+use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
@@ -120,6 +120,52 @@ async fn an_outage_or_a_lost_commit_is_a_retry_and_costs_no_attempt() {
     proxy.accept();
     assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::Processed));
     sandbox.assert_stored_once("m-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handlers_own_commit_is_reported_even_if_its_dead_letter_fails_at_first() {
+    let sandbox = Postgres::fresh(5).await;
+    let script = Script::default().always("m-1", [run("COMMIT"), Step::Fail("half done")]);
+    let inbox = postgres::builder(&sandbox.pool, script)
+        .build()
+        .await
+        .unwrap();
+    Postgres::run(
+        &sandbox.pool,
+        "ALTER TABLE inbox_dead_letters ADD CONSTRAINT never CHECK (false)",
+    )
+    .await;
+    let outcome = inbox.process(order("m-1")).await;
+    assert!(matches!(outcome, Ok(Outcome::Retry(_))), "{outcome:?}");
+    Postgres::run(
+        &sandbox.pool,
+        "ALTER TABLE inbox_dead_letters DROP CONSTRAINT never",
+    )
+    .await;
+    assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::DeadLettered));
+    assert_eq!(sandbox.dead_letters().await, ["handler_committed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fault_that_lasts_over_several_calls_raises_an_alert() {
+    let sandbox = Sqlite::fresh(4).await;
+    let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
+    let inbox = sqlite::builder(&sandbox.pool, script)
+        .build()
+        .await
+        .unwrap();
+    for _ in 0..4 {
+        assert_eq!(inbox.monitor().health().fault, None);
+        assert!(matches!(
+            inbox.process(order("m-1")).await,
+            Ok(Outcome::Retry(_))
+        ));
+    }
+    assert!(inbox.monitor().health().fault.unwrap().contains("nowhere"));
+    assert_eq!(
+        sandbox.attempts("m-1").await + sandbox.ledger_total().await,
+        0
+    );
 }
 
 #[inbox_handler(consumer = "mail")]
