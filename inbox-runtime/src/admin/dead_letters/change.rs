@@ -33,10 +33,15 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    pub(super) async fn discard_one(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub(super) async fn discard_one(
+        &self,
+        id: i64,
+        by: &str,
+        was_open: Option<bool>,
+    ) -> Result<(), AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.try_discard(session, id, by))
+                Box::pin(self.try_discard(session, id, by, was_open))
             })
             .await
     }
@@ -95,9 +100,13 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         session: &mut Session<Db>,
         id: i64,
         by: &str,
+        was_open: Option<bool>,
     ) -> Result<(), AdminError> {
         let statements = self.admin.statements();
         let entry = self.find(session, id).await?;
+        if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
+            return Err(AdminError::Changed { id });
+        }
         // After a replay, the attempt count belongs to the replayed message.
         let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
         // The claim keeps others from parking or dead-lettering a message with this id meanwhile.

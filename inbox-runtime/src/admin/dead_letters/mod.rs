@@ -167,9 +167,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::DeadLetterNotFound`], [`AdminError::Changed`], or an error if a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        // Read first, because on SQLite the audit entry waits for the transaction that may be reopening this dead letter.
+        let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
         let (action, work) = (
             format!("discard dead letter {id}"),
-            self.discard_one(id, by),
+            self.discard_one(id, by, was_open),
         );
         self.admin
             .audited(by, action, work, |()| "deleted".to_owned())
@@ -213,7 +215,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
-        let discard = |id| async move { self.discard_one(id, by).await.map(|()| true) };
+        let discard = |id| async move { self.discard_one(id, by, None).await.map(|()| true) };
         let (action, work) = (
             format!("discard dead letters ({filter})"),
             self.for_each(filter, progress, discard),
