@@ -176,5 +176,7 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     id_rules                 LONGTEXT NOT NULL,
     processed_retention_secs BIGINT,
     stored_retention_secs    BIGINT,
-    sent_retention_secs      BIGINT
+    sent_retention_secs      BIGINT,
+    paused_at                DATETIME(6),
+    paused_by                TEXT
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

@@ -178,5 +178,7 @@ CREATE TABLE inbox_consumers (
     id_rules                 text NOT NULL,
     processed_retention_secs bigint,
     stored_retention_secs    bigint,
-    sent_retention_secs      bigint
+    sent_retention_secs      bigint,
+    paused_at                timestamptz,
+    paused_by                text
 );

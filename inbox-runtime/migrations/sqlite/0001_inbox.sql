@@ -176,5 +176,7 @@ CREATE TABLE inbox_consumers (
     id_rules                 TEXT NOT NULL,
     processed_retention_secs INTEGER,
     stored_retention_secs    INTEGER,
-    sent_retention_secs      INTEGER
+    sent_retention_secs      INTEGER,
+    paused_at                TEXT,
+    paused_by                TEXT
 );

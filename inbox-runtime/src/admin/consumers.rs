@@ -1,6 +1,6 @@
-//! Lists the records of the consumers.
+//! Lists, pauses and resumes consumers.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
@@ -17,6 +17,10 @@ pub struct ConsumerRecord {
     pub processed_retention: Option<Duration>,
     /// How long finished stored messages are kept. `None` if only workers without a source have started.
     pub stored_retention: Option<Duration>,
+    /// When an operator paused it, by the database's clock. `None` if it is not paused.
+    pub paused_at: Option<SystemTime>,
+    /// The operator who paused it.
+    pub paused_by: Option<String>,
 }
 
 impl ConsumerRecord {
@@ -27,6 +31,8 @@ impl ConsumerRecord {
             id_rules: entries.iter().map(ToString::to_string).collect(),
             processed_retention: row.retention.processed,
             stored_retention: row.retention.stored,
+            paused_at: row.paused_at,
+            paused_by: row.paused_by,
         }
     }
 }
@@ -45,4 +51,72 @@ impl<Db: InboxDatabase> Admin<Db> {
         let named = rows.filter(|row| !row.name.is_empty());
         Ok(named.map(ConsumerRecord::new).collect())
     }
+
+    /// Pauses a consumer in all processes, until [`resume`](Self::resume). Returns `false` if it was already paused.
+    ///
+    /// Each process stops starting the consumer's messages within its [poll interval](crate::InboxBuilder::poll_interval).
+    /// Running handlers finish. The pause survives restarts, costs no attempts, and raises an alert.
+    ///
+    /// A stored consumer keeps storing messages. An inline consumer leaves them unacknowledged, **which also stops the
+    /// other consumers of its sources**.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ConsumerNotFound`], or an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.pause("billing", "ada").await?;
+    /// // After the repair:
+    /// admin.resume("billing", "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn pause(&self, consumer: &str, by: &str) -> Result<bool, AdminError> {
+        let work = async {
+            self.check_consumer(consumer).await?;
+            self.write("the consumer", |session, _| {
+                Box::pin(async move { session.consumers().pause(consumer, by).await })
+            })
+            .await
+        };
+        let action = format!("pause consumer `{consumer}`");
+        self.audited(by, action, work, summary).await
+    }
+
+    /// Resumes a [paused](Self::pause) consumer in all processes. Returns `false` if it was not paused.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ConsumerNotFound`], or an error if a statement fails.
+    pub async fn resume(&self, consumer: &str, by: &str) -> Result<bool, AdminError> {
+        let work = async {
+            self.check_consumer(consumer).await?;
+            self.write("the consumer", |session, _| {
+                Box::pin(async move { session.consumers().resume(consumer).await })
+            })
+            .await
+        };
+        let action = format!("resume consumer `{consumer}`");
+        self.audited(by, action, work, summary).await
+    }
+
+    async fn check_consumer(&self, name: &str) -> Result<(), AdminError> {
+        if self.consumers().await?.iter().any(|one| one.name == name) {
+            return Ok(());
+        }
+        let name = name.to_owned();
+        Err(AdminError::ConsumerNotFound { name })
+    }
+}
+
+fn summary(is_changed: &bool) -> String {
+    if *is_changed {
+        "done"
+    } else {
+        "nothing changed"
+    }
+    .to_owned()
 }

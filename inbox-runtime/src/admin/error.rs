@@ -132,6 +132,12 @@ pub enum AdminError {
          inbox first"
     )]
     NoRetention,
+    /// No inbox with this consumer has started on these tables.
+    #[error("there is no consumer `{name}`; `inbox consumers list` shows the names")]
+    ConsumerNotFound {
+        /// The requested name.
+        name: String,
+    },
     /// A statement failed or timed out.
     #[error("the database failed")]
     Database(#[from] sqlx::Error),

@@ -131,6 +131,14 @@ impl<Db: InboxDatabase> Admin<Db> {
         };
         status.add_reports(self.reports(u32::MAX).await?, now);
         status.alerts = status.find_alerts();
+        for consumer in self.consumers().await? {
+            if consumer.paused_at.is_some() {
+                let (name, by) = (consumer.name, consumer.paused_by.unwrap_or_default());
+                status.alerts.push(format!(
+                    "the consumer `{name}` was paused by {by:?}; continue with `inbox consumers resume {name}`"
+                ));
+            }
+        }
         Ok(status)
     }
 

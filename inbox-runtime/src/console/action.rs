@@ -33,6 +33,8 @@ pub(super) enum Action {
         to: String,
     },
     DiscardOutbox(i64),
+    PauseConsumer(String),
+    ResumeConsumer(String),
     Purge,
 }
 
@@ -80,6 +82,8 @@ impl Action {
             Self::Replay(_)
             | Self::RetryNow { is_bulk: false, .. }
             | Self::Resume(_)
+            | Self::PauseConsumer(_)
+            | Self::ResumeConsumer(_)
             | Self::RetryOutbox(_) => {
                 return Ok(None);
             }
@@ -213,6 +217,8 @@ impl Action {
                 .discard(*id, by)
                 .await
                 .map(|()| total(1, "deleted"))?,
+            Self::PauseConsumer(name) => total(admin.pause(name, by).await?.into(), "paused"),
+            Self::ResumeConsumer(name) => total(admin.resume(name, by).await?.into(), "resumed"),
             Self::Purge => total(admin.purge(by, progress).await?, "deleted"),
         })
     }

@@ -83,12 +83,20 @@ pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Tabl
     Table::new(
         "Consumers",
         "No inbox has started on these tables.",
-        &["consumer", "processed retention", "stored retention"],
+        &[
+            "consumer",
+            "processed retention",
+            "stored retention",
+            "paused at",
+            "paused by",
+        ],
         records.iter().map(|record| {
             [
                 Cell::text(&record.name),
                 record.processed_retention.map_or(Empty, Span),
                 record.stored_retention.map_or(Empty, Span),
+                record.paused_at.map_or(Empty, Time),
+                Cell::optional(record.paused_by.as_ref()),
             ]
         }),
     )

@@ -1,9 +1,10 @@
-//! The record of each consumer: its retention and its id rules.
+//! The record of each consumer: its retention, its id rules, and whether it is paused.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::dialect::Dialect;
 use super::driver::Query;
+use super::time::moment;
 
 /// A row of the consumers table. The empty name belongs to processes that only run a relay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -12,6 +13,8 @@ pub(crate) struct ConsumerRow {
     /// A JSON array with the id rule of each subscription.
     pub(crate) id_rules: String,
     pub(crate) retention: RecordedRetention,
+    pub(crate) paused_at: Option<SystemTime>,
+    pub(crate) paused_by: Option<String>,
 }
 
 /// How long rows are kept. A time is `None` until a process that is responsible for it has started.
@@ -37,8 +40,9 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     /// Returns all rows, sorted by name.
     pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
         let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs \
-             FROM {} ORDER BY consumer_name",
+            "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
+             {}, paused_by FROM {} ORDER BY consumer_name",
+            Db::epoch_microseconds("paused_at"),
             self.table,
         ));
         let mut all = Vec::new();
@@ -55,6 +59,8 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                     stored: time(3)?,
                     sent: time(4)?,
                 },
+                paused_at: row.optional_integer(5)?.map(moment),
+                paused_by: row.optional_text(6)?,
             });
         }
         Ok(all)
@@ -92,5 +98,24 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         ));
         let update = update.uncached().text(&*row.id_rules).id(&*row.name);
         update.execute(self.conn).await.map(drop)
+    }
+
+    /// Pauses a consumer. Returns `false` if it is already paused or does not exist.
+    pub(crate) async fn pause(&mut self, name: &str, by: &str) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET paused_at = {}, paused_by = $1 WHERE consumer_name = $2 AND paused_at IS NULL",
+            self.table,
+            Db::CURRENT_TIME,
+        ));
+        Ok(update.text(by).id(name).execute(self.conn).await? > 0)
+    }
+
+    /// Resumes a consumer. Returns `false` if it is not paused or does not exist.
+    pub(crate) async fn resume(&mut self, name: &str) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET paused_at = NULL, paused_by = NULL WHERE consumer_name = $1 AND paused_at IS NOT NULL",
+            self.table,
+        ));
+        Ok(update.id(name).execute(self.conn).await? > 0)
     }
 }

@@ -153,7 +153,9 @@ on_each_database! {
         // Its predecessor's messages do not count.
         let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
         eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
-        assert_eq!(asked(url, "consumers list", 0).await["consumers"][0]["consumer"], "billing");
+        assert_eq!(asked(url, "consumers pause billing", 0).await["changed"], 1);
+        assert_eq!(asked(url, "consumers list", 0).await["consumers"][0]["paused_by"], "ada");
+        assert_eq!(asked(url, "consumers resume billing", 0).await["changed"], 1);
         running.stop().await;
         let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
         assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);

@@ -74,7 +74,7 @@ impl Options {
 pub(super) enum CliCommand {
     /// What runs, what waits, and what needs attention
     Status,
-    /// Each consumer's retention and id rules
+    /// Each consumer's retention, id rules and pause
     #[command(subcommand)]
     Consumers(Consumers),
     /// Messages that failed permanently
@@ -129,6 +129,10 @@ pub(super) enum CliCommand {
 pub(super) enum Consumers {
     /// List all that have started on these tables
     List,
+    /// Stop starting its messages, in all processes. An inline consumer also stops the others on its sources
+    Pause { consumer: String },
+    /// Let a paused consumer continue
+    Resume { consumer: String },
 }
 
 #[derive(Debug, Subcommand)]

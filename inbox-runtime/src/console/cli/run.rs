@@ -254,6 +254,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Action::RedirectOutbox { from, to }
             }
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
+            CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
+            CliCommand::Consumers(Consumers::Resume { consumer }) => {
+                Action::ResumeConsumer(consumer)
+            }
             CliCommand::Purge => Action::Purge,
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {

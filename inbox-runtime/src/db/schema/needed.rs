@@ -223,6 +223,8 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
             ("processed_retention_secs", Integer(8), Sometimes),
             ("stored_retention_secs", Integer(8), Sometimes),
             ("sent_retention_secs", Integer(8), Sometimes),
+            ("paused_at", Time, Sometimes),
+            ("paused_by", NAME, Sometimes),
         ],
         keys: &[&["consumer_name"]],
         expires_by: None,

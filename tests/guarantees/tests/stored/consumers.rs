@@ -1,4 +1,4 @@
-//! The record of each consumer: its id rules and its retention.
+//! The record of each consumer: its id rules, its retention, and pausing.
 
 use inbox_guarantees::{EventLog, on_each_database};
 use inbox_runtime::handler::IdFrom;
