@@ -10,7 +10,7 @@ use inbox_runtime::adapter::{
     Assignment, Capabilities, Delivery, Disposition, SettleError, SettleToken, Source,
 };
 use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker, MemorySource, Publisher};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use tokio::time::{Instant, timeout};
 
 const QUEUE: &str = "orders";
@@ -36,7 +36,7 @@ async fn open(source: &MemorySource, prefetch: usize) -> Assignment {
 }
 
 async fn next(assignment: &mut Assignment) -> Delivery {
-    Patience::new(Duration::from_secs(60))
+    TimeLimit::new(Duration::from_secs(60))
         .wait_for(assignment.deliveries.next())
         .await
         .expect("a delivery in time")

@@ -29,7 +29,7 @@ const ACCOUNTS: [&str; 3] = ["ada", "bob", "cleo"];
 const ORDERS: usize = 30;
 
 /// After this time something is wrong.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -77,7 +77,7 @@ async fn main() -> Result<(), BoxError> {
         )
         .await?;
     }
-    timeout(PATIENCE, receipts.until_full()).await??;
+    timeout(TIME_LIMIT, receipts.until_full()).await??;
     drop(stop);
     for service in running {
         service.await?;

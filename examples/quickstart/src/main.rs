@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{BoxError, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
@@ -136,8 +136,8 @@ async fn run(options: &Options) -> Result<bool, String> {
             .state(Version::First)
             .report_interval(Duration::from_millis(100))
             .prefetch(4)
-            .on_step(move |step, id| {
-                if step == Step::AfterCommit {
+            .on_fail_point(move |point, id| {
+                if point == FailPoint::AfterCommit {
                     troubles.between_commit_and_ack(id);
                 }
             })

@@ -12,7 +12,7 @@ async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
     assert_eq!(inbox.deliver(order(0)).await, Outcome::Processed);
     assert_eq!(inbox.deliver(order(0)).await, Outcome::Duplicate);
 
-    // A duplicate, two copies at once, a crash at each step, each statement failing.
+    // A duplicate, two copies at once, a crash at each fail point, each statement failing.
     let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);
     inbox.checks(order, charges).all().await;
     Ok(())

@@ -4,7 +4,7 @@
 use std::process::Stdio;
 
 use inbox_guarantees::{TestDatabase as _, eventually};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
@@ -56,8 +56,8 @@ async fn an_order_that_is_sent_twice_is_charged_once_and_sigterm_stops_the_servi
             }
             panic!("the service ended before `{word}`");
         };
-        let patience = Patience::new(std::time::Duration::from_mins(2));
-        patience.wait_for(reading).await.expect(word);
+        let time_limit = TimeLimit::new(std::time::Duration::from_mins(2));
+        time_limit.wait_for(reading).await.expect(word);
     };
     until_logged("consuming").await;
     for id in ["order-1", "order-1", "order-2"] {

@@ -34,13 +34,13 @@ const RIGHT: Rates = &[("DE", 19), ("AT", 20)];
 const CHILD: &str = "STORED_EXAMPLE_CHILD";
 
 /// After this time something is wrong, and either process gives up.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     match std::env::var_os(CHILD) {
-        None => timeout(PATIENCE, week()).await?,
-        Some(file) => timeout(PATIENCE, receive_orders(file.as_ref())).await?,
+        None => timeout(TIME_LIMIT, week()).await?,
+        Some(file) => timeout(TIME_LIMIT, receive_orders(file.as_ref())).await?,
     }
 }
 

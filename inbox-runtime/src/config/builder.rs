@@ -346,13 +346,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Calls `hook` at each step of the path with the message id.
+    /// Calls `hook` at each fail point of the path with the message id.
     #[cfg(feature = "testing")]
-    pub fn on_step(
+    pub fn on_fail_point(
         mut self,
-        hook: impl Fn(crate::observe::Step, &str) + Send + Sync + 'static,
+        hook: impl Fn(crate::observe::FailPoint, &str) + Send + Sync + 'static,
     ) -> Self {
-        self.config.hook = crate::observe::StepHook::new(hook);
+        self.config.hook = crate::observe::FailPointHook::new(hook);
         self
     }
 

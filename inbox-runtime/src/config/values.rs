@@ -9,7 +9,7 @@ use inbox_core::{HandlerOn, HandlerSpec, Peer, Publisher, Requirements, Source, 
 use sqlx::Pool;
 
 use crate::db::InboxDatabase;
-use crate::observe::{StepHook, Traces};
+use crate::observe::{FailPointHook, Traces};
 use crate::process::SharingLimits;
 use crate::settings::Settings;
 
@@ -40,7 +40,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) share_at_once: bool,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
     pub(super) traces: Traces,
-    pub(super) hook: StepHook,
+    pub(super) hook: FailPointHook,
     pub(super) fault: Option<Arc<StatementFault>>,
 }
 
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Config<Db> {
             share_at_once: false,
             redelivery_windows: Vec::new(),
             traces: Traces::default(),
-            hook: StepHook::default(),
+            hook: FailPointHook::default(),
             fault: None,
         }
     }

@@ -388,7 +388,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 // The retry policy limits these.
                 Retry::Conflict => {
                     self.conn.release().await;
-                    self.conn.cx.pause(delay).await;
+                    self.conn.cx.sleep(delay).await;
                 }
                 Retry::Regroup(_) if repeats < MAX_REPEATS => repeats += 1,
                 _ => return Outcome::Retry(delay),

@@ -53,7 +53,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 "{what}"
             );
             // Also after deliveries: a source whose acks are refused delivers and is lost, again and again.
-            dispatcher.cx.pause(backoff::reconnect(tries)).await;
+            dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
     }
 

@@ -17,7 +17,7 @@ use super::receipt::Receipt;
 use super::route::Route;
 use crate::backoff::LASTING;
 use crate::db::InboxDatabase;
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::{
     Connection, FEW_ATTEMPTS, Fault, Invalid, Outcome, Retry, dead_letter_invalid, park,
     park_unidentified,
@@ -134,7 +134,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
             if disposition == Disposition::Ack {
                 let id = job.envelope.id.as_deref().unwrap_or_default();
-                hook.reach(Step::BeforeAck, id);
+                hook.reach(FailPoint::BeforeAck, id);
             }
             Some((job.route, receipt, disposition))
         });

@@ -84,7 +84,7 @@ impl ConsumerRecords {
 
     /// Refreshes the records until shutdown.
     pub(crate) async fn run<Db: InboxDatabase>(self, cx: Arc<Context<Db>>) {
-        while cx.pause(REFRESH_INTERVAL).await.is_some() {
+        while cx.sleep(REFRESH_INTERVAL).await.is_some() {
             if let Some(Err(error)) = cx.unless_stopped(self.sync(&cx)).await {
                 let error = &error as &dyn std::error::Error;
                 tracing::debug!(error, "the consumer records could not be refreshed");

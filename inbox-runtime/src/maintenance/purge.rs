@@ -115,7 +115,7 @@ impl<Db: InboxDatabase> Purge<Db> {
     pub(crate) async fn run(self) {
         let mut wait = self.policy.first_wait();
         let mut tries = 0;
-        while self.cx.pause(wait).await.is_some() {
+        while self.cx.sleep(wait).await.is_some() {
             wait = match self.purge(tries).await {
                 Ok(()) => {
                     tries = 0;
@@ -152,7 +152,7 @@ impl<Db: InboxDatabase> Purge<Db> {
                 match sweep.note(purged) {
                     Swept::Partly => self
                         .cx
-                        .pause(self.policy.pause)
+                        .sleep(self.policy.pause)
                         .await
                         .ok_or(Ended::Stopping)?,
                     Swept::Wholly => break,

@@ -4,11 +4,11 @@ mod alerts;
 mod clock;
 mod counts;
 mod event;
+mod fail_point;
 mod health;
 mod metrics;
 mod monitor;
 mod relay;
-mod step;
 mod throttle;
 mod trace;
 
@@ -18,6 +18,9 @@ pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;
 pub(crate) use event::Event;
+#[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
+pub use fail_point::FailPoint;
+pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
 pub(crate) use metrics::{SourceMeters, record_table_stats};
@@ -25,8 +28,5 @@ pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
 pub use relay::RelayStatus;
 pub(crate) use relay::RelayTracker;
-#[cfg_attr(not(feature = "testing"), expect(unreachable_pub))]
-pub use step::Step;
-pub(crate) use step::StepHook;
 pub use trace::Propagator;
 pub(crate) use trace::Traces;

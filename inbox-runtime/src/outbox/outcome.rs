@@ -6,7 +6,7 @@ use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Attempt;
 use crate::db::{FailureText, Fate, InboxDatabase};
-use crate::observe::{RelayTracker, Step};
+use crate::observe::{FailPoint, RelayTracker};
 use crate::process::Context;
 use crate::settings::RelayPolicy;
 
@@ -49,7 +49,7 @@ pub(super) fn report<Db: InboxDatabase>(
             (Ok(()), _) => {
                 sent += 1;
                 cx.hook
-                    .reach(Step::AfterPublish, message_id.unwrap_or_default());
+                    .reach(FailPoint::AfterPublish, message_id.unwrap_or_default());
             }
             (_, Fate::Dead { failure, holds_key }) => tracing::error!(
                 outbox_id = message.row,

@@ -80,7 +80,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                 return opened;
             }
             failures = failures.saturating_add(1);
-            cx.pause(backoff::reconnect(failures)).await;
+            cx.sleep(backoff::reconnect(failures)).await;
         }
     }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::exclusive::{Exclusive, Permit};
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, Layout, Session};
-use crate::observe::{Clock, Monitor, StepHook, Traces};
+use crate::observe::{Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
 const POOL_WAIT: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
     pub(crate) traces: Traces,
-    pub(crate) hook: StepHook,
+    pub(crate) hook: FailPointHook,
 
     /// The shutdown has begun: no transaction starts any more.
     pub(crate) stop: CancellationToken,
@@ -111,7 +111,7 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     /// Sleeps; `None` when the shutdown comes first.
-    pub(crate) async fn pause(&self, pause: Duration) -> Option<()> {
-        self.unless_stopped(tokio::time::sleep(pause)).await
+    pub(crate) async fn sleep(&self, time: Duration) -> Option<()> {
+        self.unless_stopped(tokio::time::sleep(time)).await
     }
 }

@@ -17,7 +17,7 @@ use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
 use crate::db::{Claim, Claimed, Claims, Counted, InboxDatabase, Kept};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 
 /// One outcome for each member of a group.
 pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
@@ -107,7 +107,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(id, ..)| id.as_str());
     let claim = |(id, envelope, row): (&'a MessageId, &'a Envelope, Option<&LeasedRow>)| {
-        cx.hook.reach(Step::BeforeClaim, id.as_str());
+        cx.hook.reach(FailPoint::BeforeClaim, id.as_str());
         Claim::new(handler.key(id), envelope).leased(row.is_some_and(|row| row.consumer.is_some()))
     };
     messages.into_iter().map(claim).collect()
@@ -275,9 +275,9 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     }
 
     /// Calls the test hook for each claimed member.
-    pub(super) fn reach(&self, cx: &Context<Db>, step: Step) {
+    pub(super) fn reach(&self, cx: &Context<Db>, point: FailPoint) {
         for member in self.claimed() {
-            cx.hook.reach(step, member.id.as_str());
+            cx.hook.reach(point, member.id.as_str());
         }
     }
 

@@ -18,7 +18,7 @@ use super::outcome::Retry;
 use super::report::statement;
 use super::suspended::{Request, Suspended};
 use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
-use crate::observe::{Event, Step};
+use crate::observe::{Event, FailPoint};
 
 /// How often an answer is offered to a database that takes connections.
 const TRIES_TO_REMEMBER: usize = 3;
@@ -145,7 +145,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         self.conn
             .cx
             .hook
-            .reach(Step::AfterCall, self.key.message_id);
+            .reach(FailPoint::AfterCall, self.key.message_id);
         let mut stored = self.try_remember(step, answer).await;
         for _ in 1..TRIES_TO_REMEMBER {
             if stored.is_err() {

@@ -10,7 +10,7 @@ use inbox_core::{Capabilities, Delivery, Envelope, MessageId};
 use super::leases::Leases;
 use crate::db::{InboxDatabase, LeasedMessage};
 use crate::dispatch::{Dispatcher, Prefetch, Route, enqueue};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::LeasedRow;
 
 pub(super) struct Deliverer<Db: InboxDatabase> {
@@ -52,7 +52,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         dispatcher
             .cx
             .hook
-            .reach(Step::AfterLease, &message.message_id);
+            .reach(FailPoint::AfterLease, &message.message_id);
         let only_for = message.only_for().map(str::to_owned);
         let is_unidentified = message.is_unidentified();
         let (envelope, unreadable) = match message.envelope {

@@ -19,7 +19,7 @@ use crate::dispatch::{Dispatcher, Route};
 use crate::process::LeasedRow;
 
 /// How long a round waits for a lock, and a verdict for a row that was locked. Renewals wait meanwhile.
-const PATIENCE: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Leaser<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
@@ -57,7 +57,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
             begin: dispatcher.cx.layout.begin_text(&TransactionOptions {
                 isolation: Isolation::ReadCommitted,
-                claim_timeout: PATIENCE,
+                claim_timeout: LOCK_TIMEOUT,
                 idle_limit: STATEMENT_LIMIT,
             }),
             session: None,
@@ -86,7 +86,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 let pause = dispatcher
                     .cx
                     .cut_off
-                    .run_until_cancelled(tokio::time::sleep(PATIENCE));
+                    .run_until_cancelled(tokio::time::sleep(LOCK_TIMEOUT));
                 if self.unwritten.is_empty() || pause.await.is_none() {
                     break;
                 }
@@ -102,7 +102,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     async fn wait_for_work(&mut self) -> bool {
         let (stop, backlog) = (&self.dispatcher.cx.stop, &self.dispatcher.backlog);
         let deliverer = &self.deliverer;
-        let rewrite_at = (!self.unwritten.is_empty()).then(|| Instant::now() + PATIENCE);
+        let rewrite_at = (!self.unwritten.is_empty()).then(|| Instant::now() + LOCK_TIMEOUT);
         loop {
             let times = [self.leases.write_at(), self.renew_at(), rewrite_at];
             let (next, now) = (times.into_iter().flatten().min(), Instant::now());
@@ -144,7 +144,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             _ => self.dispatcher.cx.monitor.report_fault(what, text.as_str()),
         }
         *failures = failures.saturating_add(1);
-        tokio::time::sleep(backoff::reconnect(*failures).min(PATIENCE * 2)).await;
+        tokio::time::sleep(backoff::reconnect(*failures).min(LOCK_TIMEOUT * 2)).await;
         // The round may have taken a flag without doing its work.
         self.dispatcher.backlog.scheduled.notify_one();
     }

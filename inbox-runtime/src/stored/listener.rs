@@ -39,7 +39,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
                 error = lost.err().map(tracing::field::display),
                 "notifications cannot be received; polling goes on while that is tried again"
             );
-            dispatcher.cx.pause(backoff::reconnect(failures)).await;
+            dispatcher.cx.sleep(backoff::reconnect(failures)).await;
         }
     }
 }

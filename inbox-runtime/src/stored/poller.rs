@@ -67,9 +67,9 @@ impl<Db: InboxDatabase> Poller<Db> {
                     backoff::reconnect(failures)
                 }
             };
-            dispatcher.cx.pause(SHORTEST_PAUSE).await;
+            dispatcher.cx.sleep(SHORTEST_PAUSE).await;
             tokio::select! {
-                _ = dispatcher.cx.pause(pause.saturating_sub(SHORTEST_PAUSE)) => {}
+                _ = dispatcher.cx.sleep(pause.saturating_sub(SHORTEST_PAUSE)) => {}
                 () = dispatcher.backlog.scheduled.notified() => {}
             }
         }

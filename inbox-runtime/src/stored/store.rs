@@ -14,7 +14,7 @@ use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
 use crate::db::{Aggregate, InboxDatabase, Known, Session};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::{
     Connection, Context, Finished, Retry, dead_letter_other_payload, infrastructure, not_stored,
 };
@@ -123,7 +123,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 dispatcher
                     .cx
                     .hook
-                    .reach(Step::AfterStore, arrival.place.id.as_str());
+                    .reach(FailPoint::AfterStore, arrival.place.id.as_str());
                 if arrival.place.not_before.is_some() {
                     dispatcher.backlog.scheduled.notify_one();
                 }
@@ -203,7 +203,8 @@ async fn insert<Db: InboxDatabase>(
         Db::notify(rows, consumer).await?;
     }
     for arrival in batch {
-        cx.hook.reach(Step::BeforeStore, arrival.place.id.as_str());
+        cx.hook
+            .reach(FailPoint::BeforeStore, arrival.place.id.as_str());
     }
     Ok(answers)
 }

@@ -13,7 +13,7 @@ use crate::workload::Work;
 use crate::{Result, framework};
 
 /// No run takes this much longer than it should; a message that is never acked must not hang the benchmark.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Every run on new messages and empty tables.
 pub(crate) async fn new_ones(
@@ -132,7 +132,7 @@ impl Place {
 }
 
 pub(crate) async fn in_time<T>(run: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(PATIENCE, run)
+    tokio::time::timeout(TIME_LIMIT, run)
         .await
-        .map_err(|_| format!("not done after {PATIENCE:?}"))?
+        .map_err(|_| format!("not done after {TIME_LIMIT:?}"))?
 }

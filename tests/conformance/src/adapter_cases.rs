@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use inbox_runtime::adapter::{Disposition, SettleToken};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::time::Instant;
 
@@ -371,7 +371,7 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
     let mut opened = queue.open(MESSAGES).await?;
     let all = numbered("m", MESSAGES);
     let mut missing: BTreeSet<String> = all.iter().cloned().collect();
-    let mut deadline = Patience::new(queue.timeout());
+    let mut deadline = TimeLimit::new(queue.timeout());
     let messages = orders(all);
     let publishing = async {
         for some in messages.chunks(10) {
@@ -383,7 +383,7 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
         let mut waits = 0_u64;
         while !missing.is_empty() {
             ensure!(
-                deadline.is_left(),
+                deadline.has_time_left(),
                 "{} of {MESSAGES} messages do not come, the first is {:?}: dropping `next` lost them",
                 missing.len(),
                 missing.first()

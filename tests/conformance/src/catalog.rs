@@ -34,8 +34,8 @@ macro_rules! __conformance_cases {
                     "Each message is settled once, after its commit.";
                 LostAck a_lost_ack_bills_once
                     "An ack that is lost with its connection brings a duplicate.";
-                Killed a_process_killed_at_each_step_bills_once
-                    "A process dies by SIGKILL at each step of the path.";
+                Killed a_process_killed_at_each_fail_point_bills_once
+                    "A process dies by SIGKILL at each fail point of the path.";
                 Retried a_failed_message_is_tried_again_while_others_pass
                     "A failure is handed back with a delay, or delayed in memory; completions are out of order.";
                 Poison poison_among_good_messages_becomes_a_dead_letter
@@ -56,8 +56,8 @@ macro_rules! __conformance_cases {
             slow {
                 Lease what_is_in_flight_is_kept_beyond_its_lease
                     "The adapter extends what is unsettled, and nothing that is left behind.";
-                SuddenEnd a_sudden_end_at_each_step_bills_once
-                    "Everything of an inbox is dropped at each step of the path, and nothing is settled by that.";
+                SuddenEnd a_sudden_end_at_each_fail_point_bills_once
+                    "Everything of an inbox is dropped at each fail point of the path, and nothing is settled by that.";
                 Processes processes_share_a_queue_while_one_dies
                     "Two processes share a queue, one is killed, another one joins.";
                 FourProcesses four_processes_share_a_queue_while_one_dies

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use futures_util::future::join_all;
 use inbox_runtime::BoxError;
-use inbox_runtime::testing::{Patience, Step};
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 
 use crate::ensure::{Checked, ensure, ensure_eq};
 use crate::fixture::Fixture;
@@ -42,26 +42,31 @@ pub(crate) async fn lost_ack<R: Rig>() -> Checked {
     app.ensure_billed_once(ids).await
 }
 
-/// A message's rows after a crash at this step.
-fn rows_after(step: Step) -> i64 {
-    i64::from(matches!(step, Step::AfterCommit | Step::BeforeAck))
+/// A message's rows after a crash at this fail point.
+fn rows_after(point: FailPoint) -> i64 {
+    i64::from(matches!(
+        point,
+        FailPoint::AfterCommit | FailPoint::BeforeAck
+    ))
 }
 
-/// Runs a check for all steps at once, each on its own queue: most of the time is spent waiting for redelivery.
-async fn at_each_step<F: Future<Output = Checked>>(check: impl Fn(Step) -> F) -> Checked {
-    let results = join_all(Step::ALL.map(check)).await;
-    for (step, result) in Step::ALL.into_iter().zip(results) {
-        result.map_err(|error| format!("{step:?}: {error}"))?;
+/// Runs a check for all fail points at once, each on its own queue: most of the time is spent waiting for redelivery.
+async fn at_each_fail_point<F: Future<Output = Checked>>(
+    check: impl Fn(FailPoint) -> F,
+) -> Checked {
+    let results = join_all(FailPoint::ALL.map(check)).await;
+    for (point, result) in FailPoint::ALL.into_iter().zip(results) {
+        result.map_err(|error| format!("{point:?}: {error}"))?;
     }
     Ok(())
 }
 
 pub(crate) async fn sudden_end<R: Rig>() -> Checked {
-    at_each_step(end_at::<R>).await
+    at_each_fail_point(end_at::<R>).await
 }
 
-/// An inbox whose tasks, connections and assignment are gone at once when it reaches the step.
-async fn end_at<R: Rig>(step: Step) -> Checked {
+/// An inbox whose tasks, connections and assignment are gone at once when it reaches the fail point.
+async fn end_at<R: Rig>(point: FailPoint) -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["m-1", "m-2", "m-3"];
     app.publish(ids).await?;
@@ -70,8 +75,8 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
     let reached = Mutex::new(Some(reached));
     let (gone, end) = mpsc::channel::<()>();
     let end = Mutex::new(end);
-    let hook = move |at: Step, id: &str| {
-        if at != step || id != "m-1" {
+    let hook = move |at: FailPoint, id: &str| {
+        if at != point || id != "m-1" {
             return;
         }
         let sender = reached
@@ -90,32 +95,35 @@ async fn end_at<R: Rig>(step: Step) -> Checked {
     let probe = app.probe.clone();
     let running = runtime.spawn(async move {
         let pool = ledger::open(&file).await?;
-        let inbox = inbox(&pool, source, &probe).on_step(hook).build().await?;
+        let inbox = inbox(&pool, source, &probe)
+            .on_fail_point(hook)
+            .build()
+            .await?;
         inbox.run_until(std::future::pending()).await;
         Ok::<_, BoxError>(())
     });
-    let deadline = Patience::new(app.queue.timeout());
+    let deadline = TimeLimit::new(app.queue.timeout());
     let waiting = deadline.wait_for(reaching).await;
     let is_running = !running.is_finished();
     runtime.shutdown_background();
     drop(gone);
     ensure!(
         waiting.is_some_and(|reached| reached.is_ok()) && is_running,
-        "the inbox did not come to this step"
+        "the inbox did not come to this fail point"
     );
     ensure_eq!(
         app.ledger.rows_of("m-1").await?,
-        rows_after(step),
+        rows_after(point),
         "rows at the end"
     );
     app.finish(&ids).await
 }
 
 pub(crate) async fn killed<R: Rig>(entry: &str) -> Checked {
-    at_each_step(|step| killed_at::<R>(entry, step)).await
+    at_each_fail_point(|point| killed_at::<R>(entry, point)).await
 }
 
-async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
+async fn killed_at<R: Rig>(entry: &str, point: FailPoint) -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["m-1", "m-2", "m-3"];
     app.publish(ids).await?;
@@ -123,13 +131,13 @@ async fn killed_at<R: Rig>(entry: &str, step: Step) -> Checked {
         entry,
         &app.queue.rig.address(),
         app.ledger.file(),
-        Some(step),
+        Some(point),
     )?;
     let mut process = process.until_reached(app.queue.timeout()).await?;
     process.kill()?;
     ensure_eq!(
         app.ledger.rows_of("m-1").await?,
-        rows_after(step),
+        rows_after(point),
         "rows at the kill"
     );
     app.finish(&ids).await
@@ -176,7 +184,7 @@ async fn publish_until_each_bills<R: Rig>(
     running: &[Process],
     wave: usize,
 ) -> Checked {
-    let mut deadline = Patience::new(app.queue.timeout());
+    let mut deadline = TimeLimit::new(app.queue.timeout());
     loop {
         publish_wave(app, ids, wave).await?;
         app.until_billed(ids.len()).await?;
@@ -189,7 +197,7 @@ async fn publish_until_each_bills<R: Rig>(
             return Ok(());
         }
         ensure!(
-            deadline.is_left(),
+            deadline.has_time_left(),
             "of {} processes {idle} have billed nothing, and {} messages are billed",
             running.len(),
             ids.len()

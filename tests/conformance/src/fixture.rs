@@ -2,7 +2,7 @@
 
 use inbox_runtime::BoxError;
 use inbox_runtime::adapter::{Disposition, Peer};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 
 use crate::ensure::Checked;
 use crate::handlers::{Probe, Running, inbox, orders};
@@ -34,7 +34,8 @@ impl<R: Rig> Fixture<R> {
     /// An inbox that records what it does.
     pub(crate) async fn run(&self) -> Result<(Running, Record), BoxError> {
         let (source, record) = self.recorded();
-        let inbox = inbox(&self.ledger.pool, source, &self.probe).on_step(record.step_hook());
+        let inbox =
+            inbox(&self.ledger.pool, source, &self.probe).on_fail_point(record.fail_point_hook());
         Ok((Running::start(inbox).await?, record))
     }
 
@@ -47,7 +48,7 @@ impl<R: Rig> Fixture<R> {
 
     /// Lets ordinary inboxes do what is left, until these messages are billed and the broker has nothing more.
     pub(crate) async fn finish(&self, ids: &[&str]) -> Checked {
-        let mut deadline = Patience::new(self.queue.timeout());
+        let mut deadline = TimeLimit::new(self.queue.timeout());
         loop {
             let (source, record) = self.recorded();
             // A short window would refuse the start.
@@ -60,7 +61,7 @@ impl<R: Rig> Fixture<R> {
             self.queue.eventually("a verdict on each", each).await?;
             self.stop(running).await?;
             let is_done = R::lacks(Ability::Count).is_some() || self.queue.rig.left().await? == 0;
-            if is_done || !deadline.is_left() {
+            if is_done || !deadline.has_time_left() {
                 break;
             }
         }

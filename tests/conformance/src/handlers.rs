@@ -9,7 +9,7 @@ use inbox_runtime::handler::{
     BatchLimits, CallError, DecodeError, Handler, HandlerFuture, HandlerSpec, Incoming,
     Requirements,
 };
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
     BoxError, Envelope, HandlerError, Inbox, InboxBuilder, RetryPolicy, ShutdownReport, Tx,
 };
@@ -255,7 +255,7 @@ impl Running {
     /// Stops it and waits for its end.
     pub(crate) async fn stop(self, timeout: Duration) -> Result<ShutdownReport, BoxError> {
         drop(self.stop);
-        match Patience::new(timeout).wait_for(self.task).await {
+        match TimeLimit::new(timeout).wait_for(self.task).await {
             Some(stopped) => Ok(stopped?),
             None => Err(format!("the inbox did not stop within {timeout:?}").into()),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::Peer;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 use crate::ensure::{Checked, ensure, ensure_eq};
 use crate::fixture::Fixture;
@@ -25,7 +25,7 @@ pub(crate) async fn ack_after_commit<R: Rig>() -> Checked {
     let events = record.events();
     for id in &ids {
         let committed = events.iter().position(
-            |event| matches!(event, Event::Reached { step: Step::AfterCommit, id: of } if of == id),
+            |event| matches!(event, Event::Reached { point: FailPoint::AfterCommit, id: of } if of == id),
         );
         let asked = events
             .iter()

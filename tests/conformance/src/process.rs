@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use inbox_runtime::BoxError;
-use inbox_runtime::testing::{Patience, Step};
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 
 use crate::handlers::{Probe, inbox};
 use crate::ledger;
@@ -33,16 +33,16 @@ impl Process {
         entry: &str,
         address: &str,
         ledger: &Path,
-        step: Option<Step>,
+        point: Option<FailPoint>,
     ) -> Result<Self, BoxError> {
         // Test names omit the crate.
         let module = entry.split_once("::").map(|(_, module)| module);
         let test = module.map_or_else(|| ENTRY.to_owned(), |module| format!("{module}::{ENTRY}"));
-        let step = step.and_then(|step| Step::ALL.iter().position(|other| *other == step));
+        let point = point.and_then(|point| FailPoint::ALL.iter().position(|other| *other == point));
         let task = serde_json::json!({
             "address": address,
             "ledger": ledger.to_str().ok_or("the temporary folder's name is no text")?,
-            "step": step,
+            "fail point": point,
         });
         let mut child = Command::new(std::env::current_exe()?)
             .args(["--exact", &test, "--nocapture", "--test-threads=1"])
@@ -54,7 +54,7 @@ impl Process {
         Ok(Self { child, output })
     }
 
-    /// Waits until it has come to its step, where it stays.
+    /// Waits until it has come to its fail point, where it stays.
     pub(crate) async fn until_reached(mut self, timeout: Duration) -> Result<Self, BoxError> {
         let output = self.output.take().ok_or("its output was read before")?;
         let reading = tokio::task::spawn_blocking(move || {
@@ -67,17 +67,18 @@ impl Process {
                 said.push(line);
             }
             Err(format!(
-                "the process ended before it came to its step; it said {said:?}. Is there a test `{ENTRY}` in the \
+                "the process ended before it came to its fail point; it said {said:?}. Is there a test `{ENTRY}` in the \
                  module that runs the suite?"
             ))
         });
-        match Patience::new(timeout).wait_for(reading).await {
+        match TimeLimit::new(timeout).wait_for(reading).await {
             Some(read) => read??,
             None => {
                 self.kill()?;
-                return Err(
-                    format!("the process did not come to its step within {timeout:?}").into(),
-                );
+                return Err(format!(
+                    "the process did not come to its fail point within {timeout:?}"
+                )
+                .into());
             }
         }
         Ok(self)
@@ -109,15 +110,15 @@ pub(crate) fn consume<R: Rig>() -> Result<(), BoxError> {
     };
     let task: serde_json::Value = serde_json::from_str(&task)?;
     let text = |name: &str| task[name].as_str().unwrap_or_default().to_owned();
-    let step = task["step"]
+    let point = task["point"]
         .as_u64()
-        .and_then(|step| usize::try_from(step).ok());
-    let step = step.and_then(|step| Step::ALL.get(step).copied());
+        .and_then(|point| usize::try_from(point).ok());
+    let point = point.and_then(|point| FailPoint::ALL.get(point).copied());
     new_runtime()?.block_on(async {
         let rig = R::attach(&text("address")).await?;
         let pool = ledger::open(text("ledger").as_ref()).await?;
-        let inbox = inbox(&pool, rig.source(), &Probe::new()).on_step(move |at, id| {
-            if Some(at) == step && id == "m-1" {
+        let inbox = inbox(&pool, rig.source(), &Probe::new()).on_fail_point(move |at, id| {
+            if Some(at) == point && id == "m-1" {
                 let mut output = std::io::stdout().lock();
                 let _ = output.write_all(format!("{REACHED}\n").as_bytes());
                 let _ = output.flush();

@@ -12,7 +12,7 @@ use inbox_runtime::adapter::{
 };
 use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 
 use crate::rig::{Ability, Rig, Setup};
 
@@ -29,7 +29,7 @@ pub(crate) struct Queue<R> {
 
 impl<R: Rig> Queue<R> {
     pub(crate) async fn new(setup: Setup) -> Result<Self, BoxError> {
-        let deadline = Patience::new(R::TIMEOUT.max(Duration::from_secs(60)));
+        let deadline = TimeLimit::new(R::TIMEOUT.max(Duration::from_secs(60)));
         let rig = deadline.wait_for(R::fresh(setup)).await;
         let rig = rig.ok_or("the rig was not ready in time")?;
         Ok(Self { rig: rig? })
@@ -52,12 +52,12 @@ impl<R: Rig> Queue<R> {
     pub(crate) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
         let source = self.rig.source();
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
-        let mut deadline = Patience::new(R::TIMEOUT);
+        let mut deadline = TimeLimit::new(R::TIMEOUT);
         let Assignment { deliveries, settle } = loop {
-            let opening = Patience::new(R::TIMEOUT).wait_for(source.open(prefetch));
+            let opening = TimeLimit::new(R::TIMEOUT).wait_for(source.open(prefetch));
             match opening.await.ok_or("the source did not open in time")? {
                 Ok(assignment) => break assignment,
-                Err(error) if !deadline.is_left() => return Err(error.into()),
+                Err(error) if !deadline.has_time_left() => return Err(error.into()),
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
@@ -74,9 +74,9 @@ impl<R: Rig> Queue<R> {
         what: &str,
         mut holds: impl AsyncFnMut() -> Result<bool, BoxError>,
     ) -> Result<(), BoxError> {
-        let mut deadline = Patience::new(self.timeout());
+        let mut deadline = TimeLimit::new(self.timeout());
         while !holds().await? {
-            if !deadline.is_left() {
+            if !deadline.has_time_left() {
                 return Err(format!("not within {:?}: {what}", self.timeout()).into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -89,13 +89,13 @@ impl<R: Rig> Queue<R> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
         }
-        let mut deadline = Patience::new(self.timeout());
+        let mut deadline = TimeLimit::new(self.timeout());
         loop {
             let left = self.rig.left().await?;
             if left == 0 {
                 return Ok(());
             }
-            if !deadline.is_left() {
+            if !deadline.has_time_left() {
                 return Err(format!(
                     "the broker has {left} messages left after {:?}",
                     self.timeout()
@@ -126,7 +126,7 @@ impl Opened {
     /// The next delivery, which has to come.
     pub(crate) async fn next(&mut self) -> Result<Taken, BoxError> {
         let next = self.deliveries.next();
-        let next = Patience::new(self.timeout).wait_for(next).await;
+        let next = TimeLimit::new(self.timeout).wait_for(next).await;
         let next = next.ok_or_else(|| format!("no delivery within {:?}", self.timeout))?;
         let delivery = next?.ok_or("the assignment ended instead of delivering")?;
         Ok(self.named(delivery))
@@ -183,7 +183,7 @@ impl Opened {
 
     pub(crate) async fn stop(&mut self) -> Result<(), BoxError> {
         let stopping = self.deliveries.stop();
-        let stopped = Patience::new(self.timeout).wait_for(stopping).await;
+        let stopped = TimeLimit::new(self.timeout).wait_for(stopping).await;
         Ok(stopped.ok_or_else(|| format!("`stop` did not end within {:?}", self.timeout))?)
     }
 
@@ -193,11 +193,11 @@ impl Opened {
     ) -> Result<Vec<Result<(), SettleError>>, BoxError> {
         let asked = dispositions.len();
         let settling = self.settle.settle(dispositions);
-        let answers = Patience::new(self.timeout).wait_for(settling).await;
+        let answers = TimeLimit::new(self.timeout).wait_for(settling).await;
         let answers =
             answers.ok_or_else(|| format!("`settle` did not answer within {:?}", self.timeout))?;
         if answers.len() != asked {
-            return Err(format!("{} answers to {asked} verdicts", answers.len()).into());
+            return Err(format!("{} answers to {asked} dispositions", answers.len()).into());
         }
         Ok(answers)
     }

@@ -12,7 +12,7 @@ use inbox_runtime::adapter::{
 };
 use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 /// What happened at a source, in order.
 #[derive(Debug, Clone)]
@@ -27,10 +27,10 @@ pub enum Event {
         /// The broker's flag.
         redelivered: bool,
     },
-    /// The path reached a step with a message ([`Record::step_hook`]).
+    /// The path reached a fail point with a message ([`Record::fail_point_hook`]).
     Reached {
-        /// The step.
-        step: Step,
+        /// The fail point.
+        point: FailPoint,
         /// The message.
         id: String,
     },
@@ -62,12 +62,12 @@ impl Record {
         self.lock().push(event);
     }
 
-    /// A hook for [`InboxBuilder::on_step`](inbox_runtime::InboxBuilder::on_step) that writes the steps down among the other events.
-    pub fn step_hook(&self) -> impl Fn(Step, &str) + Send + Sync + 'static {
+    /// A hook for [`InboxBuilder::on_fail_point`](inbox_runtime::InboxBuilder::on_fail_point) that writes the fail points down among the other events.
+    pub fn fail_point_hook(&self) -> impl Fn(FailPoint, &str) + Send + Sync + 'static {
         let record = self.clone();
-        move |step, id| {
+        move |point, id| {
             record.add(Event::Reached {
-                step,
+                point,
                 id: id.to_owned(),
             });
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use inbox_runtime::testing::{Patience, Step};
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -46,9 +46,13 @@ pub struct Orders {
 }
 
 /// Every step: those of any message, then those that only a stored one has.
-pub fn steps() -> impl Iterator<Item = Step> {
-    let stored = [Step::BeforeStore, Step::AfterStore, Step::AfterLease];
-    Step::ALL.into_iter().chain(stored)
+pub fn steps() -> impl Iterator<Item = FailPoint> {
+    let stored = [
+        FailPoint::BeforeStore,
+        FailPoint::AfterStore,
+        FailPoint::AfterLease,
+    ];
+    FailPoint::ALL.into_iter().chain(stored)
 }
 
 /// The number of a step, from 1.
@@ -57,8 +61,8 @@ pub fn steps() -> impl Iterator<Item = Step> {
 ///
 /// Never: every step has one.
 #[must_use]
-pub fn number(step: Step) -> usize {
-    let index = steps().position(|other| other == step);
+pub fn number(point: FailPoint) -> usize {
+    let index = steps().position(|other| other == point);
     index.expect("a step without a number") + 1
 }
 
@@ -146,7 +150,7 @@ impl Consumer {
             }
             false
         };
-        let found = Patience::new(LIMIT).wait_for(waiting).await;
+        let found = TimeLimit::new(LIMIT).wait_for(waiting).await;
         assert_eq!(found, Some(true), "no {line:?} after {:?}", self.said);
     }
 
@@ -165,7 +169,7 @@ impl Consumer {
                 self.said.push(said);
             }
         };
-        let _ = Patience::new(LIMIT).wait_for(waiting).await;
+        let _ = TimeLimit::new(LIMIT).wait_for(waiting).await;
         assert_eq!(found, lines, "{start:?} after {:?}", self.said);
     }
 
@@ -285,7 +289,7 @@ impl Consumer {
             }
             self.process.wait().await
         };
-        Patience::new(LIMIT)
+        TimeLimit::new(LIMIT)
             .wait_for(ending)
             .await
             .expect("it lives on")

@@ -1,6 +1,6 @@
 //! An inbox in the background of a test.
 
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Inbox, InboxDatabase, ShutdownReport};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -35,7 +35,7 @@ impl Running {
     /// When it does not end within a minute.
     pub async fn stop(mut self) -> ShutdownReport {
         drop(self.stop.take());
-        Patience::new(LIMIT)
+        TimeLimit::new(LIMIT)
             .wait_for(self.task)
             .await
             .expect("the inbox did not stop")

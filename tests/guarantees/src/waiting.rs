@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use tokio::task::block_in_place;
 
 /// How long a test waits for what has to happen.
@@ -17,9 +17,9 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 ///
 /// When it does not come to hold.
 pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
-    let mut patience = Patience::new(LIMIT);
+    let mut time_limit = TimeLimit::new(LIMIT);
     while !condition().await {
-        assert!(patience.is_left(), "not within a minute: {what}");
+        assert!(time_limit.has_time_left(), "not within a minute: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -30,10 +30,10 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: imp
 ///
 /// When it is not set.
 pub fn wait_for(flag: &AtomicBool) {
-    let mut patience = Patience::new(LIMIT);
+    let mut time_limit = TimeLimit::new(LIMIT);
     block_in_place(|| {
         while !flag.load(Ordering::SeqCst) {
-            assert!(patience.is_left(), "held for a minute");
+            assert!(time_limit.has_time_left(), "held for a minute");
             std::thread::sleep(Duration::from_millis(5));
         }
     });
@@ -46,7 +46,7 @@ pub fn wait_for(flag: &AtomicBool) {
 /// When nothing is acked for a minute.
 pub async fn all_acked(broker: &MemoryBroker) {
     let mut acks = 0;
-    while Patience::new(LIMIT)
+    while TimeLimit::new(LIMIT)
         .wait_for(broker.until_idle())
         .await
         .is_none()

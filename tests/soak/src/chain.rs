@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use inbox_guarantees::Sandbox;
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use lapin::types::AMQPValue;
 use tokio::sync::watch;
 
@@ -127,8 +127,8 @@ impl<Db: SoakDatabase> Chain<Db> {
     }
 
     async fn until_done(&self) {
-        let (mut last, mut patience) = (Vec::new(), Patience::new(LIMIT));
-        while patience.is_left() {
+        let (mut last, mut time_limit) = (Vec::new(), TimeLimit::new(LIMIT));
+        while time_limit.has_time_left() {
             let rows = join_all(self.sandboxes.iter().map(Sandbox::ledger_total)).await;
             // What was sent and not recorded comes once more, and must do nothing.
             let unsent = "SELECT count(*) FROM inbox_outbox WHERE status <> 'sent'";
@@ -142,7 +142,7 @@ impl<Db: SoakDatabase> Chain<Db> {
                 return;
             }
             if rows != last {
-                (last, patience) = (rows, Patience::new(LIMIT));
+                (last, time_limit) = (rows, TimeLimit::new(LIMIT));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

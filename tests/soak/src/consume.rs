@@ -16,7 +16,7 @@ use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, bill, on_each_database, sqlite_pool};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::testing::storage::commits_asynchronously;
 use inbox_runtime::{
     Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
@@ -138,10 +138,10 @@ impl Process {
             // Longer delays are waited for in the database.
             // Those that always fail may be the last ones left.
             .circuit_breaker(None)
-            .on_step(move |step, id| process.reach(step, id))
+            .on_fail_point(move |step, id| process.reach(step, id))
     }
 
-    fn reach(&self, step: Step, id: &str) {
+    fn reach(&self, step: FailPoint, id: &str) {
         let reached = self.steps.fetch_add(1, Ordering::Relaxed) + 1;
         if self.duty.dies_at == Some(reached) {
             self.tell(&self.tally());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_runtime::brokers::{Publisher as _, RabbitMq, RabbitMqPublisher};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use tokio::time::Instant;
 
 use crate::counts::Counts;
@@ -100,11 +100,11 @@ impl Producer {
     async fn publish_one(&self, message: &Message) {
         let queue = &self.queues[message.place];
         let envelope = message.envelope();
-        let mut patience = Patience::new(LIMIT);
+        let mut time_limit = TimeLimit::new(LIMIT);
         // One that was not confirmed may have arrived: so come copies that nobody meant.
         while let Err(error) = self.publisher.publish(queue, &envelope).await {
             assert!(
-                patience.is_left(),
+                time_limit.has_time_left(),
                 "not published within {LIMIT:?}: {error:?}"
             );
             tokio::time::sleep(Duration::from_millis(200)).await;

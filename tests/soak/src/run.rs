@@ -10,7 +10,7 @@ use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{Sandbox, environment, unique};
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -234,7 +234,7 @@ impl<Db: SoakDatabase> Run<Db> {
             .flat_map(Message::expected)
             .filter(|(_, expected)| *expected != Expected::Dead("invalid_id"))
             .count();
-        let mut patience = Patience::new(2 * LIMIT);
+        let mut time_limit = TimeLimit::new(2 * LIMIT);
         loop {
             let (over, end) = watch::channel(false);
             let processes =
@@ -256,7 +256,7 @@ impl<Db: SoakDatabase> Run<Db> {
                     )),
                 }
             }
-            if left.is_empty() || !patience.is_left() {
+            if left.is_empty() || !time_limit.has_time_left() {
                 return left;
             }
         }
@@ -267,12 +267,12 @@ impl<Db: SoakDatabase> Run<Db> {
     async fn until_quiet(&self, expected: usize) {
         let mut last = (0, Tally::default());
         let mut since = Instant::now();
-        let mut patience = Patience::new(LIMIT);
-        while patience.is_left() {
+        let mut time_limit = TimeLimit::new(LIMIT);
+        while time_limit.has_time_left() {
             let now = (outcomes(&self.sandbox).await, self.counts.now().tally);
             if now != last {
                 (last, since) = (now, Instant::now());
-                patience = Patience::new(LIMIT);
+                time_limit = TimeLimit::new(LIMIT);
             }
             let mut ready = 0;
             for queue in &self.queues {

@@ -9,7 +9,7 @@ use inbox_core::Isolation;
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
 use crate::db::{Counted, InboxDatabase, Session};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
 use crate::process::group::Group;
@@ -44,7 +44,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
         return Err(Retry::Requeue.into());
     }
     tracing::trace!("claimed");
-    group.reach(conn.cx, Step::AfterClaim);
+    group.reach(conn.cx, FailPoint::AfterClaim);
     if group.is_single() {
         if let Some(blocked) = blocked(group) {
             return Err(Abort::Blocked(blocked, Box::new(session)));
@@ -72,7 +72,7 @@ pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
         );
     }
     let mut session = insert_claims(conn, group, Start::Ordinary).await?;
-    group.reach(conn.cx, Step::AfterClaim);
+    group.reach(conn.cx, FailPoint::AfterClaim);
     if let Some(blocked) = group.members[0].stored_copy() {
         return Err(Abort::Blocked(blocked, Box::new(session)));
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::fence::{Fence, done_rows};
 use crate::connection::timed_out;
 use crate::db::{CommitOutcome, InboxDatabase, Session};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, Lookahead, NextGroup};
@@ -21,7 +21,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     fence: Fence<'_>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
-    group.reach(conn.cx, Step::BeforeCommit);
+    group.reach(conn.cx, FailPoint::BeforeCommit);
     let next = group.reserve_next(conn, lookahead);
     // What a relay has sent, no crash takes back. So it must see nothing that a crash could.
     let has_published = session.has_published();
@@ -39,7 +39,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     };
     match answered.unwrap_or_else(|_| (unanswered(&session), None)) {
         (CommitOutcome::Committed, next_answers) => {
-            group.reach(conn.cx, Step::AfterCommit);
+            group.reach(conn.cx, FailPoint::AfterCommit);
             done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
             if has_published {
                 conn.cx.note_published();

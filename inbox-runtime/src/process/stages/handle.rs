@@ -9,7 +9,7 @@ use tracing::{Instrument as _, Span};
 use super::response;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, Session};
-use crate::observe::Step;
+use crate::observe::FailPoint;
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
@@ -38,7 +38,9 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
         (session, called) = Box::pin(suspended.finish(conn.cx, session))
             .await
             .map_err(Abort::Failed)?;
-        conn.cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        conn.cx
+            .hook
+            .reach(FailPoint::AfterHandler, member.id.as_str());
         called.and_then(|answer| {
             response::note(&mut member.message, answer).map_err(Unhandled::Failed)
         })
@@ -112,7 +114,7 @@ async fn call_with_all<Db: InboxDatabase>(
         "messaging.batch.message_count" = batch.len(),
     );
     let called = call(cx, handler, session, &batch).instrument(span).await;
-    group.reach(cx, Step::AfterHandler);
+    group.reach(cx, FailPoint::AfterHandler);
     called.map(drop)
 }
 
@@ -138,7 +140,7 @@ async fn call_with_each<Db: InboxDatabase>(
         };
         let message = [member.incoming(cx, handler)];
         let called = call(cx, handler, session, &message).instrument(span).await;
-        cx.hook.reach(Step::AfterHandler, member.id.as_str());
+        cx.hook.reach(FailPoint::AfterHandler, member.id.as_str());
         match called {
             Err(
                 Unhandled::Undecodable(_)

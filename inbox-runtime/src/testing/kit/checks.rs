@@ -11,7 +11,7 @@ use super::message::Outcome;
 use super::process::{Process, or_panic};
 use crate::brokers::MemoryBroker;
 use crate::db::InboxDatabase;
-use crate::observe::Step;
+use crate::observe::FailPoint;
 
 /// How often a message is waited for that is not processed yet.
 const ROUNDS: usize = 10;
@@ -54,7 +54,7 @@ pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
 /// What an undisturbed message does.
 struct Usual {
     change: i64,
-    steps: Vec<Step>,
+    points: Vec<FailPoint>,
 }
 
 /// A message on its way.
@@ -74,7 +74,7 @@ where
     pub async fn all(&mut self) {
         self.duplicate().await;
         self.two_copies_at_once().await;
-        self.crash_at_each_step().await;
+        self.crash_at_each_fail_point().await;
         self.swallowed_errors().await;
     }
 
@@ -99,9 +99,10 @@ where
             trial.source.clone(),
             trial.message.clone(),
         );
-        let is_in_transaction = |step: &Step| matches!(step, Step::AfterClaim | Step::BeforeStore);
-        let steps = usual.steps.iter().position(is_in_transaction);
-        first.tripwire.arm(steps.unwrap_or_default(), move || {
+        let is_in_transaction =
+            |point: &FailPoint| matches!(point, FailPoint::AfterClaim | FailPoint::BeforeStore);
+        let points = usual.points.iter().position(is_in_transaction);
+        first.tripwire.arm(points.unwrap_or_default(), move || {
             broker.publish(&source, copy);
             std::thread::sleep(OVERLAP);
         });
@@ -112,18 +113,18 @@ where
             .await;
     }
 
-    /// The process crashes at each [`Step`] that the message takes, and the next one finishes the work.
+    /// The process crashes at each [`FailPoint`] that the message takes, and the next one finishes the work.
     ///
     /// This finds what a handler writes past its transaction, through a pool or to another service.
-    pub async fn crash_at_each_step(&mut self) {
+    pub async fn crash_at_each_fail_point(&mut self) {
         let (mut process, usual) = self.begin().await;
-        for (passed, step) in usual.steps.iter().enumerate() {
+        for (passed, point) in usual.points.iter().enumerate() {
             let trial = self.trial(&process).await;
             process.tripwire.arm(passed, process.crash());
             trial.send(&process.broker);
             process.work().await;
             process = process.restart(&self.inbox.setup).await;
-            let what = format!("whose process crashed at `Step::{step:?}`");
+            let what = format!("whose process crashed at `FailPoint::{point:?}`");
             self.expect(&process, &trial, &usual, &what).await;
         }
     }
@@ -133,10 +134,10 @@ where
     /// Statements in a savepoint do not fail, nor those that run on the connection itself (`&mut **tx`).
     pub async fn swallowed_errors(&mut self) {
         let (process, usual) = self.begin().await;
-        let calls = |steps: &[Step]| {
-            steps
+        let calls = |points: &[FailPoint]| {
+            points
                 .iter()
-                .filter(|step| **step == Step::AfterHandler)
+                .filter(|point| **point == FailPoint::AfterHandler)
                 .count()
         };
         for passed in 0.. {
@@ -153,7 +154,7 @@ where
                 return;
             };
             assert!(
-                calls(&process.tripwire.take_steps()) > calls(&usual.steps),
+                calls(&process.tripwire.take_points()) > calls(&usual.points),
                 "a handler returned Ok although this had failed: {statement}\n\
                  help: return the error with `?`, or run what may fail in `tx.savepoint()`"
             );
@@ -178,8 +179,8 @@ where
              help: read a number that every message changes, and give each message an id of its own",
             trial.effect_before
         );
-        let steps = process.tripwire.take_steps();
-        (process, Usual { change, steps })
+        let points = process.tripwire.take_points();
+        (process, Usual { change, points })
     }
 
     async fn trial(&mut self, process: &Process<Db>) -> Trial {
@@ -190,7 +191,7 @@ where
             "the id of the message {:?} was processed before\nhelp: make it from the number that the closure gets",
             message.id.as_deref().unwrap_or_default()
         );
-        process.tripwire.take_steps();
+        process.tripwire.take_points();
         Trial {
             source: route.source.clone(),
             effect_before: or_panic((self.effect)().await),

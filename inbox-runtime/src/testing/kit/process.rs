@@ -22,11 +22,11 @@ use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
 use crate::process::Context;
-use crate::testing::patience::Patience;
+use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
 /// For how long handlers may be at work without a break.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// The step of SQLite's clock, and the pause between two looks.
 const TICK: Duration = Duration::from_millis(1);
@@ -60,7 +60,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let (builder, tables) = builder.for_test(&setup.prefix, &broker, Arc::clone(&fault));
         setup.tables.get_or_init(|| tables);
         let wire = Arc::clone(&tripwire);
-        let builder = builder.on_step(move |step, _| wire.reach(step));
+        let builder = builder.on_fail_point(move |step, _| wire.reach(step));
 
         let (started, start) = oneshot::channel();
         let running = async move {
@@ -146,7 +146,7 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Works off what is due, or until a crash. Returns how long until more is due.
     pub(super) async fn work(&self) -> Option<Duration> {
-        let (mut patience, backlog) = (Patience::new(PATIENCE), &self.dispatcher.backlog);
+        let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
         while !self.life.0.is_cancelled() {
             // The broker first: a message leaves it only when the database has it.
@@ -168,8 +168,8 @@ impl<Db: InboxDatabase> Process<Db> {
                 return found.next_due;
             }
             assert!(
-                patience.is_left(),
-                "the inbox is still at work after {PATIENCE:?}: {health:?}"
+                time_limit.has_time_left(),
+                "the inbox is still at work after {TIME_LIMIT:?}: {health:?}"
             );
             tokio::time::sleep(TICK).await;
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use inbox_runtime::brokers::Publisher as _;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Inbox, Publish as _};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::oneshot;
@@ -61,8 +61,8 @@ async fn round(
         .register(charge::handler())
         .state(queue.clone())
         .relay(publisher.clone())
-        .on_step(move |step, _| {
-            if matches!(step, Step::AfterCommit | Step::AfterPublish) {
+        .on_fail_point(move |point, _| {
+            if matches!(point, FailPoint::AfterCommit | FailPoint::AfterPublish) {
                 let _ = reached.send(Instant::now());
             }
         });

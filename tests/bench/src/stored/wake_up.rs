@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, Inbox, InboxBuilder, MessageId, ShutdownReport, State, Tx, inbox_handler,
 };
@@ -183,9 +183,9 @@ impl Timed {
         let inbox = builder
             .source("orders", OneByOne::of(end))
             .state(started)
-            .on_step(move |step, _| match step {
-                Step::AfterStore => _ = stored.send(now()),
-                Step::AfterLease => after_lease(),
+            .on_fail_point(move |point, _| match point {
+                FailPoint::AfterStore => _ = stored.send(now()),
+                FailPoint::AfterLease => after_lease(),
                 _ => {}
             })
             .build()

@@ -12,7 +12,7 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::kafka::quick;
 use inbox_guarantees::{OrderPlaced, bill, mysql_pool, on_each_database, sqlite_pool};
 use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::postgres::PgPoolOptions;
 use tokio::signal::unix::{SignalKind, signal};
@@ -85,12 +85,12 @@ on_each_database! {
         let broker = RabbitMq::new(&orders.amqp);
         let hook = {
             let orders = Arc::clone(&orders);
-            move |step: Step, id: &str| {
-                say(format_args!("step {} {id}", number(step)));
-                if orders.die_at == Some(number(step)) {
+            move |point: FailPoint, id: &str| {
+                say(format_args!("step {} {id}", number(point)));
+                if orders.die_at == Some(number(point)) {
                     die();
                 }
-                if orders.wait_at == Some(number(step)) {
+                if orders.wait_at == Some(number(point)) {
                     go.wait();
                 }
             }
@@ -107,7 +107,7 @@ on_each_database! {
             // What fails here is tried by another copy, and not parked.
             .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 })))
             .shutdown_timeout(Duration::from_secs(if orders.no_grace { 0 } else { 25 }))
-            .on_step(hook);
+            .on_fail_point(hook);
         let inbox = if orders.notifications {
             inbox.serve(notify::handler())
         } else if orders.stored {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, MySql, Pool, Row as _};
 
@@ -142,9 +142,12 @@ impl TestDatabase for MySql {
         // is a copy that gets old while one looks at it often.
         let mut conn = pool.acquire().await.expect("a connection");
         let mut is_free = false;
-        let mut patience = Patience::new(LIMIT);
+        let mut time_limit = TimeLimit::new(LIMIT);
         while !is_free {
-            assert!(patience.is_left(), "a transaction is open on the server");
+            assert!(
+                time_limit.has_time_left(),
+                "a transaction is open on the server"
+            );
             is_free = conn
                 .execute(sqlx::raw_sql(
                     "SET lock_wait_timeout = 1; \

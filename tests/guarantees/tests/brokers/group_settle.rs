@@ -14,7 +14,7 @@ use inbox_guarantees::settle_frames::{SettleFrame, SettleFrames};
 use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, bill, eventually, order};
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, RetryPolicy, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -127,7 +127,7 @@ impl Scene {
 
 async fn next(assignment: &mut Assignment) -> Delivery {
     let next = assignment.deliveries.next();
-    let next = Patience::new(Duration::from_secs(60)).wait_for(next).await;
+    let next = TimeLimit::new(Duration::from_secs(60)).wait_for(next).await;
     next.expect("no delivery within a minute").unwrap().unwrap()
 }
 

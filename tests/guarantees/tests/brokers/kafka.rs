@@ -1025,7 +1025,7 @@ mod slow {
         // It is done in the database, and stopped before it can say so.
         let waiting = Orders {
             wait_at: Some(inbox_guarantees::child::number(
-                inbox_runtime::testing::Step::BeforeAck,
+                inbox_runtime::testing::FailPoint::BeforeAck,
             )),
             ..orders.clone()
         };

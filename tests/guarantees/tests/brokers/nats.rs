@@ -16,7 +16,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
-use inbox_runtime::testing::{Patience, Step};
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
     Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
     inbox_handler,
@@ -82,13 +82,13 @@ on_each_database! {
         let scene = Scene::new();
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let inbox = inbox.on_step({
+        let inbox = inbox.on_fail_point({
             let (seen, pool, stream) = (Arc::clone(&seen), sandbox.pool.clone(), Arc::clone(&stream));
-            move |step, _| {
-                if matches!(step, Step::BeforeCommit | Step::BeforeAck) {
+            move |point, _| {
+                if matches!(point, FailPoint::BeforeCommit | FailPoint::BeforeAck) {
                     let look = async {
                         let rows = <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM ledger").await;
-                        (step == Step::BeforeAck, rows, stream.seen().await.unacked)
+                        (point == FailPoint::BeforeAck, rows, stream.seen().await.unacked)
                     };
                     let looked = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(look));
                     seen.lock().unwrap().push(looked);
@@ -116,11 +116,11 @@ on_each_database! {
         let scene = Scene::new();
         let (inbox, record) = inbox(&sandbox, &scene, stream.source_through(proxy.address()));
         let cuts = Arc::new(Mutex::new(1));
-        let inbox = inbox.on_step({
+        let inbox = inbox.on_fail_point({
             let (cuts, proxy) = (Arc::clone(&cuts), Arc::clone(&proxy));
-            move |step, _| {
+            move |point, _| {
                 let mut cuts = cuts.lock().unwrap();
-                if step == Step::AfterCommit && *cuts > 0 {
+                if point == FailPoint::AfterCommit && *cuts > 0 {
                     *cuts -= 1;
                     proxy.cut();
                 }
@@ -285,10 +285,10 @@ on_each_database! {
         let letters_at_ack = Arc::new(Mutex::new(None));
         let inbox = inbox
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-            .on_step({
+            .on_fail_point({
                 let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-                move |step, id| {
-                    if step == Step::BeforeAck && id == "poison-1" {
+                move |point, id| {
+                    if point == FailPoint::BeforeAck && id == "poison-1" {
                         let count = <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM inbox_dead_letters");
                         *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
                             tokio::runtime::Handle::current().block_on(count)
@@ -362,7 +362,7 @@ on_each_database! {
         let mut other = stream.source().open(NonZeroUsize::new(all).unwrap()).await.unwrap();
         let mut tokens = Vec::new();
         while tokens.len() < all - most {
-            let next = Patience::new(60 * SECOND).wait_for(other.deliveries.next()).await;
+            let next = TimeLimit::new(60 * SECOND).wait_for(other.deliveries.next()).await;
             tokens.push(next.expect("not handed back").unwrap().unwrap().token);
         }
         other.deliveries.stop().await;

@@ -179,10 +179,10 @@ on_each_database! {
         let letters_at_ack = Arc::new(Mutex::new(None));
         let inbox = inbox
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-            .on_step({
+            .on_fail_point({
                 let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-                move |step, id| {
-                    if step == inbox_runtime::testing::Step::BeforeAck && id == "poison-1" {
+                move |point, id| {
+                    if point == inbox_runtime::testing::FailPoint::BeforeAck && id == "poison-1" {
                         let count = <Db as TestDatabase>::number(
                             &pool,
                             "SELECT count(*) FROM inbox_dead_letters",
@@ -318,10 +318,10 @@ on_each_database! {
         let builder = builder
             .concurrency(1)
             .claim_timeout(Duration::from_millis(100))
-            .on_step({
+            .on_fail_point({
                 let claims = Arc::clone(&claims);
-                move |step, _| {
-                    if step == inbox_runtime::testing::Step::BeforeClaim {
+                move |point, _| {
+                    if point == inbox_runtime::testing::FailPoint::BeforeClaim {
                         *claims.lock().unwrap() += 1;
                     }
                 }

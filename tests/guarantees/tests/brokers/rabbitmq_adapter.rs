@@ -15,7 +15,7 @@ use inbox_runtime::adapter::{
 use inbox_runtime::brokers::{
     Declaration, ExchangeKind, PublishError, Publisher, QueueKind, RabbitMq, RabbitMqSource,
 };
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use lapin::options::{
     BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
@@ -102,14 +102,14 @@ impl Server {
     }
 
     async fn until_counts(&self, queue: &str, wanted: (u32, u32)) {
-        let mut patience = Patience::new(LIMIT);
+        let mut time_limit = TimeLimit::new(LIMIT);
         loop {
             let counts = self.counts(queue).await;
             if counts == wanted {
                 return;
             }
             assert!(
-                patience.is_left(),
+                time_limit.has_time_left(),
                 "{queue} has {counts:?} and not {wanted:?}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -141,7 +141,7 @@ async fn refused(source: &RabbitMqSource) -> String {
 }
 
 async fn next(assignment: &mut Assignment) -> Delivery {
-    Patience::new(LIMIT)
+    TimeLimit::new(LIMIT)
         .wait_for(assignment.deliveries.next())
         .await
         .expect("a delivery in time")
@@ -160,7 +160,7 @@ async fn lost(assignment: &mut Assignment) -> SourceError {
             }
         }
     };
-    Patience::new(LIMIT)
+    TimeLimit::new(LIMIT)
         .wait_for(losing)
         .await
         .expect("the loss is noticed in time")
@@ -300,14 +300,14 @@ async fn connections(name: &str) -> Vec<String> {
 }
 
 async fn until_connections(name: &str, count: usize) -> Vec<String> {
-    let mut patience = Patience::new(LIMIT);
+    let mut time_limit = TimeLimit::new(LIMIT);
     loop {
         let found = connections(name).await;
         if found.len() == count {
             return found;
         }
         assert!(
-            patience.is_left(),
+            time_limit.has_time_left(),
             "{found:?} and not {count} connections called {name}"
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -1069,10 +1069,10 @@ async fn a_publisher_connects_again_after_a_loss() {
     publisher.publish(&queue, &envelope).await.unwrap();
     kill(&queue).await;
     // The loss may be noticed only by a message that is then not published.
-    let mut patience = Patience::new(LIMIT);
+    let mut time_limit = TimeLimit::new(LIMIT);
     while let Err(error) = publisher.publish(&queue, &envelope).await {
         assert!(matches!(error, PublishError::Failed { .. }), "{error:?}");
-        assert!(patience.is_left());
+        assert!(time_limit.has_time_left());
     }
     server.until_counts(&queue, (2, 0)).await;
     drop(publisher);

@@ -10,7 +10,7 @@ use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
 use inbox_guarantees::{EventLog, Running, TestDatabase, eventually, order};
 use inbox_runtime::adapter::{Assignment, Delivery, Disposition, Source};
 use inbox_runtime::brokers::{Publisher, Redis, RedisSource};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use redis::streams::StreamInfoConsumersReply;
 use sqlx::Sqlite;
 
@@ -27,7 +27,7 @@ async fn open(source: RedisSource, prefetch: usize) -> Assignment {
 }
 
 async fn expect(assignment: &mut Assignment, id: &str) -> Delivery {
-    let next = Patience::new(Duration::from_secs(60)).wait_for(assignment.deliveries.next());
+    let next = TimeLimit::new(Duration::from_secs(60)).wait_for(assignment.deliveries.next());
     let delivery = next.await.expect(id).unwrap().unwrap();
     assert_eq!(delivery.envelope.id.as_deref(), Some(id));
     delivery

@@ -29,7 +29,7 @@ const HIDE: &str = "ChangeMessageVisibilityBatch";
 
 const SOON: (&str, &str) = ("VisibilityTimeout", "4");
 const NEVER: (&str, &str) = ("VisibilityTimeout", "3600");
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 fn ids(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|n| format!("m-{n}"))
@@ -98,7 +98,7 @@ async fn take(
     let mut opened = source.open(count.try_into().unwrap()).await.unwrap();
     let mut dispositions = Vec::new();
     for _ in 0..count {
-        let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
+        let next = timeout(TIME_LIMIT, opened.deliveries.next()).await.unwrap();
         dispositions.push((next.unwrap().unwrap().token, disposition));
     }
     (opened, dispositions)
@@ -137,7 +137,7 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
         )
         .await;
     let later = Disposition::Nack {
-        delay: Some(PATIENCE),
+        delay: Some(TIME_LIMIT),
     };
     let (opened, dispositions) = take(pretended(&meddler, "orders"), 12, later).await;
     let answers = opened.settle.settle(dispositions).await;
@@ -156,7 +156,9 @@ async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
     .await;
     let (mut opened, acks) = take(pretended(&meddler, "orders"), 10, Disposition::Ack).await;
     opened.deliveries.stop().await;
-    timeout(PATIENCE, opened.settle.settle(acks)).await.unwrap();
+    timeout(TIME_LIMIT, opened.settle.settle(acks))
+        .await
+        .unwrap();
     assert_eq!(sizes(&meddler, DELETE), [1, 1, 10]);
     let batches = meddler.batches(DELETE);
     assert_eq!(
@@ -213,7 +215,7 @@ async fn a_delete_without_permission_ends_the_assignment() {
     .await;
     let (mut opened, acks) = take(pretended(&meddler, "orders"), 1, Disposition::Ack).await;
     opened.settle.settle(acks).await;
-    let next = timeout(PATIENCE, opened.deliveries.next()).await.unwrap();
+    let next = timeout(TIME_LIMIT, opened.deliveries.next()).await.unwrap();
     let told = next.unwrap_err().to_string();
     assert!(told.contains("allow `sqs:DeleteMessage`"), "{told}");
 }
@@ -327,7 +329,7 @@ async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
         .operation_timeout(short);
     let source = queue.source_with(meddler.config().timeout_config(limits.build()));
     let opened = source
-        .visibility_timeout(PATIENCE)
+        .visibility_timeout(TIME_LIMIT)
         .open(NonZeroUsize::MIN)
         .await
         .unwrap();
@@ -360,7 +362,7 @@ async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
         .visibility_timeout(Duration::from_hours(1))
         .wait_time(Duration::from_secs(20));
     let mut opened = source.open(NonZeroUsize::MIN).await.unwrap();
-    drop(timeout(PATIENCE, received.acquire()).await.unwrap());
+    drop(timeout(TIME_LIMIT, received.acquire()).await.unwrap());
     opened.deliveries.stop().await;
     stopped.add_permits(1);
     assert_eq!(first_hidden_for(&meddler).await, 0);
@@ -469,7 +471,7 @@ async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue()
         })
     };
     // More attempts than `maxReceiveCount`: the later ones cost no receive.
-    let needs = ConsumerLimits::new(NonZeroUsize::MIN, PATIENCE, 20);
+    let needs = ConsumerLimits::new(NonZeroUsize::MIN, TIME_LIMIT, 20);
     let throttled = queue.source_with(refusing("RequestThrottled").await.config());
     assert!(throttled.inspect(&needs).await.is_err());
     let denying = refusing("AccessDeniedException").await;
@@ -495,7 +497,7 @@ async fn what_is_wrong_with_a_queue_is_told_at_the_start() {
     let sqs = Sqs::new(queue.client.clone());
     let odd = sqs
         .queue("orders")
-        .wait_time(PATIENCE)
+        .wait_time(TIME_LIMIT)
         .visibility_timeout(Duration::ZERO);
     let sandbox = Sqlite::fresh(3).await;
     for (source, parts) in [

@@ -7,7 +7,7 @@ use inbox_conformance::Setup;
 use inbox_core::Publisher;
 use inbox_guarantees::environment;
 use inbox_guarantees::servers::OwnServer;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::task::block_in_place;
 
@@ -67,11 +67,11 @@ impl Server {
         destination: &str,
         message: &Envelope,
     ) -> Result<(), BoxError> {
-        let mut patience = Patience::new(Duration::from_secs(60));
+        let mut time_limit = TimeLimit::new(Duration::from_secs(60));
         loop {
             match publisher.publish(destination, message).await {
                 // A server that has just started listens before it has found its queues. A retry is a duplicate at worst.
-                Err(error) if self.0.is_some() && patience.is_left() => {
+                Err(error) if self.0.is_some() && time_limit.has_time_left() => {
                     tracing::info!(%error, "publishing again");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }

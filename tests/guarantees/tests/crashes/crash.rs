@@ -6,7 +6,7 @@ use inbox_guarantees::child::{Consumer, Orders, number};
 use inbox_guarantees::rabbitmq::{Seen, TestQueue};
 use inbox_guarantees::{Sandbox, TestDatabase, environment, eventually, on_each_database, order};
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 
@@ -38,14 +38,14 @@ async fn another_process_finishes<Db: TestDatabase>(sandbox: &Sandbox<Db>, queue
     assert!(sandbox.dead_letters().await.is_empty());
 }
 
-async fn a_crash_at<Db: TestDatabase>(step: Step) {
-    let durable = i64::from(step >= Step::AfterCommit);
+async fn a_crash_at<Db: TestDatabase>(point: FailPoint) {
+    let durable = i64::from(point >= FailPoint::AfterCommit);
     for kind in [QueueKind::Quorum, QueueKind::Classic] {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(kind).await;
         queue.publish(order("m-1")).await;
         let dying = Orders {
-            die_at: Some(number(step)),
+            die_at: Some(number(point)),
             ..orders(&sandbox, &queue)
         };
         Consumer::start(PROGRAM, &dying).until_dead().await;
@@ -64,32 +64,32 @@ async fn a_crash_at<Db: TestDatabase>(step: Step) {
 on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_before_the_claim_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::BeforeClaim).await;
+        a_crash_at::<Db>(FailPoint::BeforeClaim).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_after_the_claim_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::AfterClaim).await;
+        a_crash_at::<Db>(FailPoint::AfterClaim).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_after_the_handler_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::AfterHandler).await;
+        a_crash_at::<Db>(FailPoint::AfterHandler).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_before_commit_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::BeforeCommit).await;
+        a_crash_at::<Db>(FailPoint::BeforeCommit).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_after_commit_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::AfterCommit).await;
+        a_crash_at::<Db>(FailPoint::AfterCommit).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_before_the_ack_leaves_the_effect_stored_once() {
-        a_crash_at::<Db>(Step::BeforeAck).await;
+        a_crash_at::<Db>(FailPoint::BeforeAck).await;
     }
 
     /// The statement would hold the claim for a minute; the server must end it with its client.

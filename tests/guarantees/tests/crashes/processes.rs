@@ -4,7 +4,7 @@ use inbox_guarantees::child::{Consumer, Orders, number};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{Sandbox, TestDatabase, environment, on_each_database, order, unique};
 use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 
@@ -25,7 +25,7 @@ fn count(said: &[String], line: &str) -> usize {
 /// they said when all is acked.
 async fn two_processes_with_eight_copies(orders: &Orders, queue: &TestQueue) -> Vec<String> {
     let waiting = Orders {
-        wait_at: Some(number(Step::BeforeClaim)),
+        wait_at: Some(number(FailPoint::BeforeClaim)),
         ..orders.clone()
     };
     let mut one = Consumer::start(PROGRAM, &waiting);

@@ -14,7 +14,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
     Attempt, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
 };
@@ -42,7 +42,7 @@ async fn through_a_proxy<Db: Proxied>(sandbox: &Sandbox<Db>) -> (FaultProxy, Poo
 
 /// Waits for that many settles.
 async fn settled(broker: &MemoryBroker, count: u64) {
-    Patience::new(Duration::from_secs(30))
+    TimeLimit::new(Duration::from_secs(30))
         .wait_for(broker.until_settled(count))
         .await
         .unwrap_or_else(|| panic!("not {count} settles: {:?}", broker.settled()));

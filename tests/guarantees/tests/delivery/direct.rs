@@ -11,7 +11,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Step as FailPoint;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, ProcessError, ProcessRequest,
     State, Tx, inbox_handler,
@@ -78,12 +78,13 @@ async fn a_call_that_is_dropped_before_its_commit_finishes_in_the_background() {
         Arc::new(AtomicBool::new(false)),
     );
     let flags = (Arc::clone(&is_committing), Arc::clone(&is_dropped));
-    let builder = postgres::builder(&sandbox.pool, Script::default()).on_step(move |point, _| {
-        if point == FailPoint::BeforeCommit {
-            flags.0.store(true, SeqCst);
-            tokio::task::block_in_place(|| inbox_guarantees::wait_for(&flags.1));
-        }
-    });
+    let builder =
+        postgres::builder(&sandbox.pool, Script::default()).on_fail_point(move |point, _| {
+            if point == FailPoint::BeforeCommit {
+                flags.0.store(true, SeqCst);
+                tokio::task::block_in_place(|| inbox_guarantees::wait_for(&flags.1));
+            }
+        });
     let inbox = builder.build().await.unwrap();
     tokio::select! {
         outcome = inbox.process(order("m-1")) => panic!("{outcome:?}"),

@@ -10,7 +10,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Step as PathStep;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
@@ -335,8 +335,8 @@ on_each_database! {
             .register(change::handler())
             .state(Seen::default())
             .concurrency(1)
-            .on_step(move |step, id| {
-                let it_is = step == PathStep::AfterHandler && id == "m-2";
+            .on_fail_point(move |point, id| {
+                let it_is = point == FailPoint::AfterHandler && id == "m-2";
                 assert!(!it_is || !panics.swap(false, Ordering::SeqCst), "told to");
             })
             .build()

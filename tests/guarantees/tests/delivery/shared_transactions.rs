@@ -10,7 +10,7 @@ use inbox_guarantees::{
     unique,
 };
 use inbox_runtime::handler::Handler;
-use inbox_runtime::testing::Step as PathStep;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
 /// As many messages as come to lie before the worker.
@@ -18,7 +18,7 @@ const MANY: usize = 120;
 
 /// The steps of the path, in the order in which one worker took them.
 #[derive(Clone, Default)]
-struct Steps(Arc<Mutex<Vec<PathStep>>>);
+struct Steps(Arc<Mutex<Vec<FailPoint>>>);
 
 impl Steps {
     /// The largest number of handlers that ran before a commit.
@@ -27,8 +27,8 @@ impl Steps {
         let mut now = 0;
         for step in &*self.0.lock().unwrap() {
             match step {
-                PathStep::AfterHandler => now += 1,
-                PathStep::AfterCommit => now = 0,
+                FailPoint::AfterHandler => now += 1,
+                FailPoint::AfterCommit => now = 0,
                 _ => {}
             }
             most = most.max(now);
@@ -87,7 +87,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         let stage = Stage::start(&sandbox.pool, script, handler, |builder| {
             configure(builder)
                 .prefetch(64)
-                .on_step(move |step, _| seen.0.lock().unwrap().push(step))
+                .on_fail_point(move |step, _| seen.0.lock().unwrap().push(step))
         })
         .await;
         Self {
@@ -282,8 +282,8 @@ on_each_database! {
         let sandbox = Db::fresh(4).await;
         let panics = Mutex::new(2_u32);
         let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
-            builder.prefetch(64).messages_per_transaction(16).on_step(move |step, id| {
-                if step == PathStep::AfterHandler && id == "m-60" {
+            builder.prefetch(64).messages_per_transaction(16).on_fail_point(move |step, id| {
+                if step == FailPoint::AfterHandler && id == "m-60" {
                     let left = {
                         let mut panics = panics.lock().unwrap();
                         let left = *panics;

@@ -171,8 +171,8 @@ async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     let cuts = AtomicUsize::new(0);
     let script = Script::default().always("long", [Step::Sleep(Duration::from_millis(100))]);
     let stage = Stage::start(&pool, script, postgres::charge::handler(), |builder| {
-        builder.on_step(move |step, id| {
-            let is_running = step == inbox_runtime::testing::Step::AfterClaim && id == "long";
+        builder.on_fail_point(move |step, id| {
+            let is_running = step == inbox_runtime::testing::FailPoint::AfterClaim && id == "long";
             if is_running && cuts.fetch_add(1, SeqCst) < 4 {
                 proxy.cut();
             }

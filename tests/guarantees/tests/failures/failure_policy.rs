@@ -18,7 +18,7 @@ use inbox_runtime::admin::{Admin, DeadLetters, Filter};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
-use inbox_runtime::testing::{Patience, Step as PathStep};
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tables,
     Tx, inbox_handler,
@@ -217,8 +217,8 @@ on_each_database! {
                 .state(copies.clone())
                 .concurrency(1)
                 .retry(RetryPolicy::default().first_delay(Duration::from_millis(50)))
-                .on_step(move |step, _| {
-                    if step == PathStep::BeforeClaim {
+                .on_fail_point(move |step, _| {
+                    if step == FailPoint::BeforeClaim {
                         seen.fetch_add(1, Ordering::SeqCst);
                     }
                 })
@@ -255,8 +255,8 @@ on_each_database! {
         let done = Arc::clone(&discarded);
         let pool = sandbox.pool.clone();
         let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), move |builder| {
-            builder.on_step(move |step, id| {
-                if step != PathStep::BeforeClaim || id != "m-1" || done.load(Ordering::SeqCst) {
+            builder.on_fail_point(move |step, id| {
+                if step != FailPoint::BeforeClaim || id != "m-1" || done.load(Ordering::SeqCst) {
                     return;
                 }
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(async {
@@ -273,8 +273,8 @@ on_each_database! {
         stage.broker.lose_ack("orders", "m-1", 1, LostAck::Disconnect);
         stage.publish("m-1");
         eventually("the discard", || async { discarded.load(Ordering::SeqCst) }).await;
-        let mut patience = Patience::new(Duration::from_secs(15));
-        while sandbox.ledger_rows("m-1").await == 0 && patience.is_left() {
+        let mut time_limit = TimeLimit::new(Duration::from_secs(15));
+        while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -377,8 +377,8 @@ on_each_database! {
             broker.publish("orders", order(&format!("bad-{number}")));
         }
         broker.publish("orders", order("good"));
-        let mut patience = Patience::new(Duration::from_secs(20));
-        while sandbox.ledger_rows("good").await == 0 && patience.is_left() {
+        let mut time_limit = TimeLimit::new(Duration::from_secs(20));
+        while sandbox.ledger_rows("good").await == 0 && time_limit.has_time_left() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let (done, runs, counted) = (sandbox.ledger_rows("good").await, script.runs("bad-0"), sandbox.attempts("bad-0").await);
@@ -717,8 +717,9 @@ mod on_mysql {
             move |builder| {
                 builder
                     .claim_timeout(Duration::from_secs(1))
-                    .on_step(move |step, _| {
-                        if step == PathStep::BeforeClaim && seen.fetch_add(1, Ordering::SeqCst) == 1
+                    .on_fail_point(move |step, _| {
+                        if step == FailPoint::BeforeClaim
+                            && seen.fetch_add(1, Ordering::SeqCst) == 1
                         {
                             striking.at_commits(&[AtCommit::CutAfter]);
                         }
@@ -729,8 +730,8 @@ mod on_mysql {
         stage.publish("m-1");
         eventually("the cut", || async { proxy.struck() == 1 }).await;
         elsewhere.rollback().await.unwrap();
-        let mut patience = Patience::new(Duration::from_secs(15));
-        while sandbox.ledger_rows("m-1").await == 0 && patience.is_left() {
+        let mut time_limit = TimeLimit::new(Duration::from_secs(15));
+        while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -788,8 +789,8 @@ where
         .state(Script::default())
         .concurrency(4)
         .claim_timeout(Duration::from_secs(4))
-        .on_step(move |step, id| {
-            if step == PathStep::BeforeClaim && id == "m-1" {
+        .on_fail_point(move |step, id| {
+            if step == FailPoint::BeforeClaim && id == "m-1" {
                 seen.fetch_add(1, Ordering::SeqCst);
             }
         })
@@ -926,8 +927,8 @@ where
     database.stop_at_once();
     tokio::time::sleep(Duration::from_millis(1500)).await;
     database.again();
-    let mut patience = Patience::new(Duration::from_secs(20));
-    while sandbox.ledger_rows("m-1").await == 0 && patience.is_left() {
+    let mut time_limit = TimeLimit::new(Duration::from_secs(20));
+    while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let done = sandbox.ledger_rows("m-1").await;

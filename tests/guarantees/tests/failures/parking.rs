@@ -14,7 +14,7 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::handler::Handler;
-use inbox_runtime::testing::Step as PathStep;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
@@ -333,8 +333,8 @@ on_each_database! {
         let goes_on = Arc::new(AtomicBool::new(false));
         let running = start(&sandbox, &MemoryBroker::new(), &script, charge::handler(), |builder| {
             let goes_on = Arc::clone(&goes_on);
-            builder.lease(LONG).on_step(move |step, _| {
-                if step == PathStep::AfterLease {
+            builder.lease(LONG).on_fail_point(move |step, _| {
+                if step == FailPoint::AfterLease {
                     wait_for(&goes_on);
                 }
             })

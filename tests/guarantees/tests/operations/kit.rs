@@ -189,7 +189,7 @@ async fn an_effect_past_the_transaction_is_found_by_a_crash() {
     let sent = async || i64::try_from(calls.lock().unwrap().len()).unwrap();
     let found = panic_of(check_all(&sandbox, mails::handler, &calls, sent)).await;
     assert!(
-        found.contains("crashed at `Step::AfterHandler` changed the effect by 2"),
+        found.contains("crashed at `FailPoint::AfterHandler` changed the effect by 2"),
         "{found}"
     );
     let found = panic_of(check_all(&sandbox, mails::handler, &calls, async || 0)).await;

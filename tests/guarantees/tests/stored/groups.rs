@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::on_each_database;
 use inbox_runtime::handler::{BatchLimits, HandlerSpec};
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
 
@@ -39,13 +39,13 @@ on_each_database! {
         let steps = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&steps);
         let inbox = scene.worker(STORED.max_attempts(2)).concurrency(1).messages_per_transaction(8).share_at_once();
-        let running = start(inbox.on_step(move |step, _| noted.lock().unwrap().push(step))).await;
+        let running = start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;
         ids.retain(|id| !id.starts_with("c13-"));
         scene.expect(&ids).await;
         scene.until_rows(6, "status = 'dead'").await;
         assert_eq!(scene.rows("status = 'done'").await, 114);
         running.stop().await;
-        assert!(steps.lock().unwrap().windows(2).any(|two| two == [Step::AfterCommit; 2]), "none was shared");
+        assert!(steps.lock().unwrap().windows(2).any(|two| two == [FailPoint::AfterCommit; 2]), "none was shared");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +54,7 @@ on_each_database! {
         let mut ids = ids(10, 1);
         scene.store(IN_BATCHES, &ids).await;
         let gate = Gate::default();
-        let running = start(scene.worker(IN_BATCHES).concurrency(1).on_step(gate.at(Step::BeforeClaim))).await;
+        let running = start(scene.worker(IN_BATCHES).concurrency(1).on_fail_point(gate.at(FailPoint::BeforeClaim))).await;
         gate.until_reached().await;
         scene.lease_to_a_stranger(&ids.remove(4), 3600).await;
         drop(gate);

@@ -6,7 +6,7 @@ use inbox_guarantees::{Running, TestDatabase, on_each_database, on_each_server};
 use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::Isolation;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use sqlx::{Database as _, Postgres};
 use tokio::time::sleep;
 
@@ -77,7 +77,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2"]).await;
         let gate = Gate::default();
-        let running = start(scene.worker(ORDERED).on_step(gate.at(Step::BeforeClaim))).await;
+        let running = start(scene.worker(ORDERED).on_fail_point(gate.at(FailPoint::BeforeClaim))).await;
         gate.until_reached().await;
         scene.lease_to_a_stranger("a-1", 3600).await;
         drop(gate);

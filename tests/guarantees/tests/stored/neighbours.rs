@@ -2,7 +2,7 @@
 
 use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
 use inbox_runtime::handler::Mode;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Inbox};
 use sqlx::Postgres;
 
@@ -82,7 +82,12 @@ async fn an_ack_that_needs_a_flush_does_not_wait_for_a_stored_handler() {
             .inbox(STORED.on(&["Slow"]))
             .register(inline)
             .concurrency(1);
-        let running = start(inbox.ack_after_flush().on_step(gate.at(Step::BeforeClaim))).await;
+        let running = start(
+            inbox
+                .ack_after_flush()
+                .on_fail_point(gate.at(FailPoint::BeforeClaim)),
+        )
+        .await;
         scene
             .broker
             .publish("orders", message("b-1").message_type("Inline"));

@@ -3,7 +3,7 @@
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter, OrderBy};
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Tables};
 
 use crate::scene::{
@@ -166,7 +166,7 @@ mod races {
             let scene = Scene::<Db>::new().await;
             scene.store(ORDERED, &["a-1"]).await;
             let (hold, gate) = (scene.clerk.hold(|_| true), Gate::default());
-            let running = start(scene.inbox(ORDERED).on_step(gate.at(Step::BeforeStore))).await;
+            let running = start(scene.inbox(ORDERED).on_fail_point(gate.at(FailPoint::BeforeStore))).await;
             hold.until_it_has(1).await;
             scene.publish(&["a-2"]);
             gate.until_reached().await;

@@ -3,7 +3,7 @@
 use inbox_guarantees::{all_acked, eventually, on_each_database};
 use inbox_runtime::Envelope;
 use inbox_runtime::handler::OrderBy;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 
 use crate::scene::{Gate, ORDERED, STORED, Scene, ids, message, several_polls, start, watch};
 
@@ -41,14 +41,14 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_ack_follows_the_commit() {
         let scene = Scene::<Db>::new().await;
-        for (step, id, rows) in [(Step::BeforeStore, "a-1", 0), (Step::AfterStore, "a-2", 1)] {
+        for (point, id, rows) in [(FailPoint::BeforeStore, "a-1", 0), (FailPoint::AfterStore, "a-2", 1)] {
             let gate = Gate::default();
-            let running = start(scene.inbox(STORED).on_step(gate.at(step))).await;
+            let running = start(scene.inbox(STORED).on_fail_point(gate.at(point))).await;
             scene.publish(&[id]);
             gate.until_reached().await;
             several_polls().await;
-            assert_eq!(scene.rows(&format!("message_id = '{id}'")).await, rows, "{step:?}");
-            assert_eq!(scene.broker.queue_state("orders").outstanding, 1, "{step:?}");
+            assert_eq!(scene.rows(&format!("message_id = '{id}'")).await, rows, "{point:?}");
+            assert_eq!(scene.broker.queue_state("orders").outstanding, 1, "{point:?}");
             drop(gate);
             all_acked(&scene.broker).await;
             running.stop().await;
@@ -59,7 +59,7 @@ on_each_database! {
     async fn what_waits_is_stored_by_one_insert() {
         let scene = Scene::<Db>::new().await;
         let (gate, ids) = (Gate::default(), ids(5, 8));
-        let running = start(scene.inbox(ORDERED).prefetch(64).on_step(gate.at(Step::BeforeStore))).await;
+        let running = start(scene.inbox(ORDERED).prefetch(64).on_fail_point(gate.at(FailPoint::BeforeStore))).await;
         scene.publish(&ids);
         eventually("all wait", || async { scene.broker.queue_state("orders").outstanding == ids.len() }).await;
         drop(gate);
@@ -122,7 +122,7 @@ on_each_database! {
     async fn two_payloads_under_one_id_collide_within_one_receipt_too() {
         let scene = Scene::<Db>::new().await;
         let gate = Gate::default();
-        let running = start(scene.inbox(STORED).dead_letter_collisions().on_step(gate.at(Step::BeforeStore))).await;
+        let running = start(scene.inbox(STORED).dead_letter_collisions().on_fail_point(gate.at(FailPoint::BeforeStore))).await;
         scene.publish(&["a-1"]);
         gate.until_reached().await;
         scene.publish(&["a-2"]);

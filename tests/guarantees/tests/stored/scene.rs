@@ -9,7 +9,7 @@ use std::time::Duration;
 use inbox_guarantees::{Running, Sandbox, TestDatabase, all_acked, eventually, wait_for};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::{HandlerSpec, Mode, NotBefore, OrderBy};
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, Inbox, InboxBuilder, Monitor, RetryPolicy};
 use sqlx::Pool;
 
@@ -215,10 +215,10 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    pub(crate) fn at(&self, step: Step) -> impl Fn(Step, &str) + use<> {
+    pub(crate) fn at(&self, point: FailPoint) -> impl Fn(FailPoint, &str) + use<> {
         let (is_reached, is_open) = (Arc::clone(&self.is_reached), Arc::clone(&self.is_open));
         move |reached, _| {
-            if reached == step {
+            if reached == point {
                 is_reached.store(true, Ordering::SeqCst);
                 wait_for(&is_open);
             }

@@ -11,7 +11,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
@@ -96,10 +96,10 @@ async fn kept_while_waiting<H: Handler>(
         .source("orders", broker.queue("of the older version"))
         .register(keeper)
         .concurrency(1)
-        .on_step({
+        .on_fail_point({
             let (is_claimed, may_go_on) = (Arc::clone(&is_claimed), Arc::clone(&may_go_on));
-            move |step, _| {
-                if step == Step::AfterClaim {
+            move |point, _| {
+                if point == FailPoint::AfterClaim {
                     is_claimed.store(true, Ordering::SeqCst);
                     wait_for(&may_go_on);
                 }

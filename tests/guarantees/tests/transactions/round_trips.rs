@@ -10,7 +10,7 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, bill, eventually, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Patience;
+use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{HandlerError, Inbox, MessageId, Retention, State, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -342,9 +342,12 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
                 INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) \
                 SELECT 'other', n, '', '', '' FROM generate_series(1, 5000) AS n";
     Postgres::run(pool, many).await;
-    let mut patience = Patience::new(Duration::from_secs(60));
+    let mut time_limit = TimeLimit::new(Duration::from_secs(60));
     while told("idx_scan").await == before {
-        assert!(patience.is_left(), "each claim reads all that is kept");
+        assert!(
+            time_limit.has_time_left(),
+            "each claim reads all that is kept"
+        );
         work().await;
     }
     scene.running.stop().await;

@@ -13,7 +13,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::Step as PathStep;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgPool, Postgres, Sqlite};
@@ -162,8 +162,8 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
             .prefetch(64)
             .messages_per_transaction(1)
             .ack_after_flush()
-            .on_step(move |step, id| {
-                if step == PathStep::BeforeClaim {
+            .on_fail_point(move |step, id| {
+                if step == FailPoint::BeforeClaim {
                     *seen.lock().unwrap().entry(id.to_owned()).or_default() += 1;
                 }
             })
@@ -215,8 +215,8 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
         .serve(charge::handler())
         .state(script.clone())
         .concurrency(1)
-        .on_step(move |step, id| {
-            if step != PathStep::BeforeClaim {
+        .on_fail_point(move |step, id| {
+            if step != FailPoint::BeforeClaim {
                 return;
             }
             let claims = &mut *claims.lock().unwrap();

@@ -17,7 +17,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::{MemoryBroker, QueueKind};
 use inbox_runtime::handler::Handler;
-use inbox_runtime::testing::Step;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
@@ -50,10 +50,10 @@ where
         .prefetch(MESSAGES)
         // Shorter than the outage: SQLite's lock is not only waited for.
         .claim_timeout(Duration::from_secs(1))
-        .on_step({
+        .on_fail_point({
             let commits = Arc::clone(&commits);
-            move |step, id| {
-                if step == Step::AfterCommit {
+            move |point, id| {
+                if point == FailPoint::AfterCommit {
                     let mut commits = commits.lock().unwrap();
                     commits.entry(id.to_owned()).or_insert_with(Instant::now);
                 }

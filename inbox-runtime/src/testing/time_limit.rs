@@ -6,44 +6,46 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The most time that counts between two checks.
-const LOOK: Duration = Duration::from_secs(1);
+const MAX_TICK: Duration = Duration::from_secs(1);
 
 /// A time limit for tests.
 ///
 /// When the machine stands still (a suspended laptop, a crowded host), an ordinary deadline expires and fails the test.
 /// Here such a pause counts as one second.
 #[derive(Debug)]
-pub struct Patience {
+pub struct TimeLimit {
     left: Duration,
-    last_look: Instant,
+    last_check: Instant,
 }
 
-impl Patience {
+impl TimeLimit {
     /// Starts a limit of `time`.
     #[must_use]
     pub fn new(time: Duration) -> Self {
         Self {
             left: time,
-            last_look: Instant::now(),
+            last_check: Instant::now(),
         }
     }
 
-    /// Whether time is left. Call it at least once a second.
-    pub fn is_left(&mut self) -> bool {
+    /// Returns `true` if time is left. Call it at least once a second.
+    pub fn has_time_left(&mut self) -> bool {
         let now = Instant::now();
-        self.left = self.left.saturating_sub((now - self.last_look).min(LOOK));
-        self.last_look = now;
+        self.left = self
+            .left
+            .saturating_sub((now - self.last_check).min(MAX_TICK));
+        self.last_check = now;
         !self.left.is_zero()
     }
 
-    /// The future's output, or `None` if the time runs out first.
+    /// Returns the future's output, or `None` if the time runs out first.
     pub async fn wait_for<F: Future>(mut self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {
-            let look = self.left.min(LOOK);
-            match tokio::time::timeout(look, &mut future).await {
+            let tick = self.left.min(MAX_TICK);
+            match tokio::time::timeout(tick, &mut future).await {
                 Ok(output) => return Some(output),
-                Err(_) if self.is_left() => {}
+                Err(_) if self.has_time_left() => {}
                 Err(_) => return None,
             }
         }
@@ -56,24 +58,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_machine_that_stood_still_costs_a_second() {
-        let mut patience = Patience::new(Duration::from_secs(3));
+        let mut time_limit = TimeLimit::new(Duration::from_secs(3));
         tokio::time::advance(Duration::from_secs(1_000)).await;
-        assert!(patience.is_left());
+        assert!(time_limit.has_time_left());
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(patience.is_left());
+        assert!(time_limit.has_time_left());
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(!patience.is_left());
+        assert!(!time_limit.has_time_left());
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_comes_in_time_is_answered_and_nothing_is_waited_for_longer() {
         let begun = Instant::now();
         let soon = tokio::time::sleep(Duration::from_millis(2_500));
-        let patience = Patience::new(Duration::from_secs(3));
-        assert_eq!(patience.wait_for(soon).await, Some(()));
+        let time_limit = TimeLimit::new(Duration::from_secs(3));
+        assert_eq!(time_limit.wait_for(soon).await, Some(()));
         let never = std::future::pending::<()>();
-        let patience = Patience::new(Duration::from_millis(1_500));
-        assert_eq!(patience.wait_for(never).await, None);
+        let time_limit = TimeLimit::new(Duration::from_millis(1_500));
+        assert_eq!(time_limit.wait_for(never).await, None);
         assert!(begun.elapsed() < Duration::from_millis(4_100));
     }
 }

@@ -1,4 +1,4 @@
-//! The numbered points of the path, at which a test can look or crash.
+//! The points in the pipeline at which a test can observe a message or simulate a crash.
 #![cfg_attr(not(feature = "testing"), expect(dead_code, unreachable_pub))]
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// A point of the delivery path between two things that a crash can separate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Step {
+pub enum FailPoint {
     /// 1: nothing is written, nothing is acked.
     BeforeClaim,
     /// 2: the claim is in the open transaction.
@@ -31,8 +31,8 @@ pub enum Step {
     AfterPublish,
 }
 
-impl Step {
-    /// The steps of every message, in the order of the path.
+impl FailPoint {
+    /// The fail points of every message, in the order of the path.
     pub const ALL: [Self; 6] = [
         Self::BeforeClaim,
         Self::AfterClaim,
@@ -43,20 +43,20 @@ impl Step {
     ];
 }
 
-type Hook = dyn Fn(Step, &str) + Send + Sync;
+type Hook = dyn Fn(FailPoint, &str) + Send + Sync;
 
-/// Called at each step with the message id (at [`Step::BeforeAck`]: the envelope's own).
+/// Called at each fail point with the message id (at [`FailPoint::BeforeAck`]: the envelope's own).
 #[derive(Clone, Default)]
-pub(crate) struct StepHook(Option<Arc<Hook>>);
+pub(crate) struct FailPointHook(Option<Arc<Hook>>);
 
-impl StepHook {
-    pub(crate) fn new(hook: impl Fn(Step, &str) + Send + Sync + 'static) -> Self {
+impl FailPointHook {
+    pub(crate) fn new(hook: impl Fn(FailPoint, &str) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(hook)))
     }
 
-    pub(crate) fn reach(&self, step: Step, message_id: &str) {
+    pub(crate) fn reach(&self, point: FailPoint, message_id: &str) {
         if let Some(hook) = &self.0 {
-            hook(step, message_id);
+            hook(point, message_id);
         }
     }
 }
