@@ -121,6 +121,8 @@ pub enum Setup {
     Shared,
     /// The same, with a queue whose load four consumers can share: a topic has at least as many partitions.
     SharedLoad,
+    /// Any, unless a backlog of 10,000 messages would slow it down for others.
+    Backlog,
     /// One that only this case uses, because it stops or kills it.
     OwnBroker,
     /// One with the shortest practical lease or settle window, which the source states in its [`Capabilities`].

@@ -40,7 +40,11 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
-        let server = Server::new("sqs", setup);
+        // The emulator has one thread, and each request scans its whole queue.
+        let server = match setup {
+            Setup::Backlog => Server::new("sqs", Setup::OwnBroker),
+            _ => Server::new("sqs", setup),
+        };
         let attributes = FIFO.then_some(("FifoQueue", "true"));
         Ok(Self {
             queue: TestQueue::on(&server.url("SQS_ENDPOINT"), attributes.as_slice()).await,
