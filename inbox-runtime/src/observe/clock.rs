@@ -29,13 +29,13 @@ impl Clock {
     /// Takes note of what the database has just said, and warns if that is a surprise.
     pub(crate) fn note(&self, now: SystemTime) {
         let readings = &mut *self.lock();
-        let point = readings.add(now, self.start.elapsed(), self.retention);
+        let jump = readings.add(now, self.start.elapsed(), self.retention);
         let ahead = seconds(now) - seconds(SystemTime::now());
         let differed = std::mem::replace(&mut readings.differ, is_large(ahead));
-        if is_large(point) {
+        if is_large(jump) {
             readings.jumps += 1;
             tracing::warn!(
-                seconds = point,
+                seconds = jump,
                 "the database's clock jumped; for one retention the purge goes by the earlier time, so the tables may \
                  grow; check the server's time service"
             );
