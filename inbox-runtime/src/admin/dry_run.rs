@@ -6,10 +6,9 @@ use std::sync::Arc;
 use super::messages::STORED;
 use super::validate::check_filter;
 use super::{Admin, AdminError, Filter, Progress};
-use crate::connection::release;
 use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
 use crate::process;
-use crate::process::{Context, Registered};
+use crate::process::{Connection, Context, Registered};
 
 /// How many messages are in memory at a time.
 const BATCH_SIZE: usize = 32;
@@ -72,14 +71,14 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         };
         scan.continue_after(last);
         let reading = admin.read_messages(|rows, _| Box::pin(rows.contents(&batch)));
-        let mut session = None;
+        let mut conn = Connection::new(cx);
         for (row, content) in reading.await? {
-            let result = process::dry_run(cx, handlers, &mut session, &row, &content).await?;
+            let result = process::dry_run(&mut conn, handlers, &row, &content).await?;
             report.add(row, result);
             let done = report.tried;
             progress(Progress { done, total });
         }
-        release(session).await;
+        conn.release().await;
     }
 }
 

@@ -21,8 +21,8 @@ use super::routing::without_handler;
 use crate::backoff;
 use crate::db::InboxDatabase;
 use crate::process::{
-    self, Connection, Context, Finished, Group, History, Invalid, Message, NoLookahead, Registered,
-    Retry, Revocable, dead_letter_invalid,
+    self, Connection, Context, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
+    dead_letter_invalid,
 };
 use crate::wording::list;
 
@@ -397,54 +397,29 @@ impl<Db: InboxDatabase> Call<'_, Db> {
     }
 
     async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
-        let (route, request, conn) = (self.route, self.request, &mut self.conn);
+        let (route, envelope, conn) = (self.route, &self.request.envelope, &mut self.conn);
+        let (handler, id) = match target {
+            Ok((handler, id)) => (Some(*handler), Some(id)),
+            Err((handler, _)) => (*handler, None),
+        };
+        let mut message = route.message(envelope, handler, history);
+        message.is_redelivered = self.request.is_redelivered;
         let permit = conn.cx.turn_to_write().await;
-        let (handler, id, outcome) = match target {
+        let outcome = match target {
             Ok((handler, id)) => {
-                let message = message(route, request, Some(handler), history);
                 let group = Group::new(handler, once((message, id)), false, permit);
-                let outcomes = process::process(conn, group, &mut NoLookahead).await;
-                (Some(*handler), Some(id), outcomes[0])
+                process::process(conn, group, &mut NoLookahead).await[0]
             }
-            Err((handler, invalid)) => {
-                let id = route.id_of(&request.envelope, IdFrom::MessageId).ok();
-                let id = id.as_ref().map(MessageId::as_str);
-                let message = message(route, request, *handler, history);
-                let outcome = dead_letter_invalid(conn, &message, id, invalid).await;
-                (*handler, None, outcome)
+            Err((_, invalid)) => {
+                let id = route.id_of(envelope, IdFrom::MessageId).ok();
+                dead_letter_invalid(conn, &message, id.as_ref().map(MessageId::as_str), invalid)
+                    .await
             }
         };
-        message(route, request, handler, history).report(id, outcome);
+        route
+            .message(envelope, handler, history)
+            .report(id, outcome);
         outcome
-    }
-}
-
-fn message<'a, Db: InboxDatabase>(
-    route: &'a Route<Db>,
-    request: &'a ProcessRequest,
-    handler: Option<&'a Registered<Db>>,
-    history: &'a mut History,
-) -> Message<'a> {
-    Message {
-        envelope: &request.envelope,
-        source: &route.source,
-        system: route.system,
-        spec: handler.map(|handler| &handler.spec),
-        counters: handler.map_or(&route.unrouted, |handler| &handler.counters),
-        row: None,
-        blocks_ordering_key: false,
-        is_redelivered: request.is_redelivered,
-        earlier_deliveries: 0,
-        is_request: false,
-        is_probe: false,
-        revocation: request,
-        history,
-    }
-}
-
-impl Revocable for ProcessRequest {
-    fn is_revoked(&self) -> bool {
-        false
     }
 }
 

@@ -91,21 +91,18 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Lends the job to [`process`](crate::process).
     pub(crate) fn message(&mut self) -> Message<'_> {
         let blocks_ordering_key = self.blocks_ordering_key();
-        let handler = self.subscriber.as_ref().ok().map(|it| &it.handler);
+        let handler = self.subscriber.as_ref().ok().map(|it| &*it.handler);
         Message {
-            envelope: &self.envelope,
-            source: &self.route.source,
-            system: self.route.system,
-            spec: handler.map(|handler| &handler.spec),
-            counters: handler.map_or(&self.route.unrouted, |handler| &handler.counters),
             row: self.receipt.row.as_deref(),
             blocks_ordering_key,
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
             is_request: self.receipt.peer == Peer::Client,
             is_probe: self.is_probe,
-            revocation: &*self.receipt,
-            history: &mut self.history,
+            revocation: Some(&*self.receipt),
+            ..self
+                .route
+                .message(&self.envelope, handler, &mut self.history)
         }
     }
 

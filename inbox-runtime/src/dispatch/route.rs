@@ -9,7 +9,7 @@ use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, MessageId,
 use super::breaker::Breaker;
 use crate::db::InboxDatabase;
 use crate::observe::Counters;
-use crate::process::{Registered, listens_to, takes_type};
+use crate::process::{History, Message, Registered, listens_to, takes_type};
 use crate::wording::place;
 
 /// A handler, with the state that dispatching keeps for it.
@@ -93,6 +93,21 @@ impl<Db: InboxDatabase> Route<Db> {
             });
         }
         key
+    }
+
+    /// Describes a first delivery from this source.
+    pub(super) fn message<'a>(
+        &'a self,
+        envelope: &'a Envelope,
+        handler: Option<&'a Registered<Db>>,
+        history: &'a mut History,
+    ) -> Message<'a> {
+        let counters = handler.map_or(&self.unrouted, |handler| &handler.counters);
+        Message {
+            system: self.system,
+            spec: handler.map(|handler| &handler.spec),
+            ..Message::new(envelope, &self.source, counters, history)
+        }
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {

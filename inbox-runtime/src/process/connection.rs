@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use inbox_core::__private::ErrorClass;
 
 use super::context::Context;
-use super::group::ClaimResults;
 use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
@@ -21,6 +20,9 @@ const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
 
 /// The maximum time for which `ack_after_flush` defers a flush.
 const MAX_FLUSH_DELAY: Duration = Duration::from_millis(50);
+
+/// The results of a group's claims, in the order of the claims.
+type ClaimResults = Result<Vec<Claimed>, sqlx::Error>;
 
 pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     pub(crate) cx: &'cx Context<Db>,
@@ -94,19 +96,22 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 
     /// Takes the session, or tries once to open one.
     pub(super) async fn try_session(&mut self) -> Result<Session<Db>, Retry> {
+        let session = self.take_or_open().await;
+        session.map_err(|error| infrastructure("taking a connection from the pool", &error))
+    }
+
+    /// Like [`try_session`](Self::try_session), but returns the database's error.
+    pub(super) async fn take_or_open(&mut self) -> sqlx::Result<Session<Db>> {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }
         self.note_session_lost();
-        let what = "taking a connection from the pool";
         let opened = Box::pin(self.cx.open_session()).await;
         self.release_at = release_at(&self.cx.pool);
         let database = self.cx.monitor.database();
-        match &opened {
-            Ok(_) => database.record_up(),
-            Err(error) => database.record_down(error),
-        }
-        opened.map_err(|error| infrastructure(what, &error))
+        opened
+            .inspect(|_| database.record_up())
+            .inspect_err(|error| database.record_down(error))
     }
 
     /// Takes back a session that has no open transaction.

@@ -1,28 +1,28 @@
-//! A dry run: claims, handles and fences like a real delivery, then rolls back.
+//! A dry run: the handle and fence stages of a real delivery, followed by a rollback.
 
+use std::iter::once;
 use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::{Envelope, Incoming, MessageId};
 
-use super::call::Unhandled;
+use super::connection::Connection;
 use super::context::Context;
-use super::failure::Failure;
+use super::failure::{Abort, Blocked, Failure};
+use super::group::{Group, State, Won};
 use super::handler::{Registered, handler_of_row};
-use super::stages::{Fence, call};
+use super::message::{History, Message};
+use super::stages::{Fence, handle};
 use super::suspended::{Request, Suspended};
-use crate::connection::{STATEMENT_LIMIT, limited, reuse_or_open, rolled_back};
+use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{
     Claim, ClaimKey, Claims, FailureText, InboxDatabase, RowKey, Session, StoredContent,
 };
 
 /// Runs the handler of one stored message and rolls back. The inner error says why the message would fail.
-///
-/// Uses the session in `kept` or opens one, and leaves it there if it can be used again.
 pub(crate) async fn dry_run<Db: InboxDatabase>(
-    cx: &Context<Db>,
+    conn: &mut Connection<'_, Db>,
     handlers: &[Arc<Registered<Db>>],
-    kept: &mut Option<Session<Db>>,
     row: &RowKey,
     content: &StoredContent,
 ) -> sqlx::Result<Result<(), FailureText>> {
@@ -30,18 +30,37 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         Ok(identified) => identified,
         Err(text) => return Ok(Err(text)),
     };
-    let message = Incoming::new(
-        envelope,
-        &id,
-        &handler.consumer,
-        &content.source,
-        1,
-        &cx.state,
-    );
-    let session = reuse_or_open(kept, &cx.pool, &cx.layout).await?;
-    let result;
-    (*kept, result) = transact(cx, handler, session, message).await?;
-    Ok(result.map_err(|failure| failure.text))
+    // The fence needs a claim. A made-up one leaves the message's own claim alone, and keeps no worker waiting.
+    let key = ClaimKey {
+        consumer: handler.consumer.as_str(),
+        message_id: &format!("dry-run:{:032x}", fastrand::u128(..)),
+    };
+    let claims = Claims {
+        begin: &handler.begin,
+        claims: &[Claim::new(key, envelope)],
+    };
+    let (cx, mut session) = (conn.cx, conn.take_or_open().await?);
+    let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
+    limited(limit, "the claim", session.begin_rehearsal(&claims)).await?;
+
+    let history = &mut History::default();
+    let message = Message::new(envelope, &content.source, &handler.counters, history);
+    let mut group = Group::new(handler, once((message, &id)), false, None);
+    group.members[0].state = State::Won(Won::default());
+    let mut suspended = None;
+    if handler.spec.has_steps {
+        let message = group.members[0].incoming(cx, handler);
+        suspended = Some(recall_steps(cx, handler, &mut session, message).await?);
+    }
+    Ok(match handle(conn, &mut group, session, suspended).await {
+        Ok(session) => fence(conn, handler, session, key).await,
+        Err(Abort::Failed(failure)) => Err(failure.text),
+        Err(Abort::Blocked(Blocked::Undecodable(text), session)) => {
+            conn.roll_back(*session).await;
+            Err(text)
+        }
+        Err(_) => Err(FailureText::new("the handler was interrupted")),
+    })
 }
 
 fn identify<'a, Db: InboxDatabase>(
@@ -61,54 +80,6 @@ fn identify<'a, Db: InboxDatabase>(
     )
     .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
     Ok((handler, id, envelope))
-}
-
-/// Rolls back, and returns the session if it can be used again. The outer error is ours, the inner one the message's.
-async fn transact<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    handler: &Registered<Db>,
-    mut session: Session<Db>,
-    message: Incoming<'_>,
-) -> sqlx::Result<(Option<Session<Db>>, Result<(), Failure>)> {
-    // The fence needs a claim. A made-up one leaves that of the message alone, and keeps no worker waiting.
-    let key = ClaimKey {
-        consumer: handler.consumer.as_str(),
-        message_id: &format!("dry-run:{:032x}", fastrand::u128(..)),
-    };
-    let nothing = Envelope::default();
-    let claims = Claims {
-        begin: &handler.begin,
-        claims: &[Claim::new(key, &nothing)],
-    };
-    let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
-    limited(limit, "the claim", session.begin_rehearsal(&claims)).await?;
-    let called;
-    if handler.spec.has_steps {
-        let suspended = recall_steps(cx, handler, &mut session, message).await?;
-        (session, called) = match suspended.finish(cx, session).await {
-            Ok(finished) => finished,
-            Err(failure) => return Ok((None, Err(failure))),
-        };
-    } else {
-        called = call(cx, handler, &mut session, &[message]).await;
-    }
-    let result = match called {
-        Ok(_) => check(cx, handler, &mut session, key).await,
-        Err(Unhandled::Failed(failure)) => Err(failure),
-        Err(Unhandled::Undecodable(text)) => Err(Failure::of_handler(text.as_str())),
-        Err(Unhandled::SomeUndecodable(_)) => {
-            Err(Failure::of_handler("the payload cannot be decoded"))
-        }
-        // As a bug, so that the session is closed: it may be in the middle of a statement.
-        Err(Unhandled::TimedOut | Unhandled::CutOff) => {
-            Err(Failure::bug(Failure::too_slow(&handler.spec).text.as_str()))
-        }
-    };
-    if result.as_ref().is_err_and(Failure::spoils_session) {
-        session.close().await;
-        return Ok((None, result));
-    }
-    Ok((rolled_back(session).await, result))
 }
 
 /// Runs a handler up to its transaction with the answers that are remembered. No call is made.
@@ -143,23 +114,25 @@ async fn recall_steps<Db: InboxDatabase>(
     Ok(suspended)
 }
 
-/// Finds out whether the transaction would commit.
-async fn check<Db: InboxDatabase>(
-    cx: &Context<Db>,
+/// Finds out whether the transaction would commit, and rolls it back.
+async fn fence<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
-    session: &mut Session<Db>,
+    mut session: Session<Db>,
     claim: ClaimKey<'_>,
-) -> Result<(), Failure> {
-    let fence = Fence::of_one(claim, handler.spec.isolation, session);
-    let request = fence.request(false);
-    let fencing = tokio::time::timeout(
-        cx.settings.commit_timeout,
-        session.fence_rehearsal(&request),
-    );
-    match fencing.await {
-        Ok(answer) => answer.map_err(|answer| fence.failure::<Db>(&answer)),
+) -> Result<(), FailureText> {
+    let fence = Fence::of_one(claim, handler.spec.isolation, &session);
+    let (request, limit) = (fence.request(false), conn.cx.settings.commit_timeout);
+    let result = match tokio::time::timeout(limit, session.fence_rehearsal(&request)).await {
+        Ok(result) => result.map_err(|outcome| fence.failure::<Db>(&outcome)),
         Err(_) => Err(Failure::bug(
             "the checks before COMMIT took longer than `commit_timeout`",
         )),
+    };
+    if result.as_ref().is_err_and(Failure::spoils_session) {
+        session.close().await;
+    } else {
+        conn.roll_back(session).await;
     }
+    result.map_err(|failure| failure.text)
 }

@@ -22,9 +22,6 @@ use crate::observe::FailPoint;
 /// One outcome for each member of a group.
 pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
 
-/// The results of a group's claims, in the order of the claims.
-pub(super) type ClaimResults = Result<Vec<Claimed>, sqlx::Error>;
-
 pub(crate) struct Group<'a, Db: InboxDatabase> {
     pub(super) handler: &'a Registered<Db>,
     /// At least one, in order of arrival.
@@ -51,6 +48,7 @@ pub(super) enum State {
 }
 
 /// The data that the database returned with a successful claim.
+#[derive(Default)]
 pub(super) struct Won {
     pub(super) counted: Counted,
     pub(super) kept: Option<Kept>,

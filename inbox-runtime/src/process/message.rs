@@ -29,7 +29,7 @@ pub(crate) struct Message<'a> {
     pub(crate) is_request: bool,
     /// The message tests whether its handler works. If it fails, no attempt is counted and no dead letter is written.
     pub(crate) is_probe: bool,
-    pub(crate) revocation: &'a dyn Revocable,
+    pub(crate) revocation: Option<&'a dyn Revocable>,
     pub(crate) history: &'a mut History,
 }
 
@@ -38,7 +38,35 @@ pub(crate) trait Revocable: Sync {
     fn is_revoked(&self) -> bool;
 }
 
-impl Message<'_> {
+impl<'a> Message<'a> {
+    /// Describes a first delivery that has no handler and cannot be revoked.
+    pub(crate) const fn new(
+        envelope: &'a Envelope,
+        source: &'a str,
+        counters: &'a Counters,
+        history: &'a mut History,
+    ) -> Self {
+        Self {
+            envelope,
+            source,
+            system: "inbox",
+            spec: None,
+            counters,
+            row: None,
+            blocks_ordering_key: false,
+            is_redelivered: false,
+            earlier_deliveries: 0,
+            is_request: false,
+            is_probe: false,
+            revocation: None,
+            history,
+        }
+    }
+
+    pub(super) fn is_revoked(&self) -> bool {
+        self.revocation.is_some_and(Revocable::is_revoked)
+    }
+
     /// Returns the consumer that the leased row belongs to.
     pub(super) fn stored_for(&self) -> Option<&str> {
         self.row?.consumer.as_deref()

@@ -39,7 +39,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     }
     // The claim may have waited out an outage. A client that has left by then may have paid another way.
     let first = &group.members[0].message;
-    if first.is_request && first.revocation.is_revoked() {
+    if first.is_request && first.is_revoked() {
         conn.roll_back(session).await;
         return Err(Retry::Requeue.into());
     }
@@ -124,7 +124,7 @@ async fn wait_for_permit<Db: InboxDatabase>(
         }
         group.permit = cx.unless_stopped(exclusive.shared()).await;
     }
-    if cx.stop.is_cancelled() || group.members[0].message.revocation.is_revoked() {
+    if cx.stop.is_cancelled() || group.members[0].message.is_revoked() {
         if let Some((session, _)) = conn.claimed_ahead.take() {
             conn.roll_back(session).await;
         }

@@ -168,7 +168,7 @@ async fn savepoint(
 }
 
 /// One call.
-pub(in crate::process) async fn call<Db: InboxDatabase>(
+async fn call<Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &Registered<Db>,
     session: &mut Session<Db>,

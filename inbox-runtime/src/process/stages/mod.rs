@@ -14,5 +14,5 @@ pub(super) mod starts;
 pub(super) use claim::{claim, claim_after_steps};
 pub(super) use commit::commit;
 pub(super) use fence::{Fence, fence};
-pub(super) use handle::{call, handle};
+pub(super) use handle::handle;
 pub(super) use skip::skip;
