@@ -57,8 +57,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Each process stops starting the consumer's messages within its [poll interval](crate::InboxBuilder::poll_interval).
     /// Running handlers finish. The pause survives restarts, costs no attempts, and raises an alert.
     ///
-    /// A stored consumer keeps storing messages. An inline consumer leaves them unacknowledged, **which also stops the
-    /// other consumers of its sources**.
+    /// A stored consumer keeps storing messages. An inline consumer closes its sources, **which also stops their
+    /// other consumers**. [`Inbox::process`](crate::Inbox::process) is not affected.
     ///
     /// # Errors
     ///

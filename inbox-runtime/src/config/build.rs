@@ -61,16 +61,17 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         }
         _ => None,
     };
-    let inbox = inbox.ok_or(BuildError { problems })?;
-    if let Err(error) = inbox.records.register(&inbox.cx).await {
+    let mut inbox = inbox.ok_or(BuildError { problems })?;
+    let paused = inbox.records.register(&inbox.cx).await.map_err(|error| {
         let problem = format!(
             "the consumer records cannot be written: {}",
             with_causes(&error)
         );
-        return Err(BuildError {
+        BuildError {
             problems: vec![problem],
-        });
-    }
+        }
+    })?;
+    inbox.dispatcher.set_paused(paused);
     Ok(inbox)
 }
 

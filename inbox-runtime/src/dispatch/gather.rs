@@ -17,7 +17,7 @@ use crate::process::{Invalid, Permit};
 pub(super) enum Work<Db: InboxDatabase> {
     Group(JobGroup<Db>),
     Invalid(Taken<Job<Db>>, Invalid),
-    /// The job is ignored, is not due, or is held by the breaker.
+    /// The job is ignored, is not due, is paused, or is held by the breaker.
     Settle(Taken<Job<Db>>),
 }
 
@@ -54,10 +54,13 @@ pub(super) fn gather<Db: InboxDatabase>(
         dispatcher.submit(job.release());
         return None;
     }
-    // Writes that are left from an earlier pass do not wait for the breaker.
-    let has_writes = job.park_until.is_some() || job.history.has_unwritten_state();
-    if !has_writes && !job.admit() {
-        return Some(Work::Settle(job));
+    if !job.has_pending_writes() {
+        if matches!(&job.subscriber, Ok(it) if dispatcher.is_paused(it.handler.spec.consumer)) {
+            job.status = Status::Paused;
+        }
+        if job.status == Status::Paused || !job.admit() {
+            return Some(Work::Settle(job));
+        }
     }
     let subscriber = match job.subscriber.clone() {
         Ok(subscriber) => subscriber,

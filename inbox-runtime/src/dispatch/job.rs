@@ -53,6 +53,8 @@ pub(crate) enum Status {
     },
     /// The breaker is open, and admits its next probe after this time.
     Held(Duration),
+    /// An operator has paused the consumer.
+    Paused,
     Finished,
 }
 
@@ -144,6 +146,11 @@ impl<Db: InboxDatabase> Job<Db> {
         self.group_limit.is_none()
     }
 
+    /// Returns `true` if an earlier pass has left something to write, which only this process knows.
+    pub(super) const fn has_pending_writes(&self) -> bool {
+        self.park_until.is_some() || self.history.has_unwritten_state()
+    }
+
     /// Returns `true` if the delivery can no longer be settled, so that its source sends another.
     pub(crate) fn is_revoked(&self) -> bool {
         self.receipt.is_revoked()
@@ -153,7 +160,9 @@ impl<Db: InboxDatabase> Job<Db> {
     pub(crate) fn check_due(&mut self) -> bool {
         match self.status {
             Status::Waiting { until, .. } if until > Instant::now() => {}
-            Status::Waiting { .. } | Status::Held(_) => self.status = Status::Ready,
+            Status::Waiting { .. } | Status::Held(_) | Status::Paused => {
+                self.status = Status::Ready
+            }
             Status::Ready | Status::Finished => {}
         }
         self.status == Status::Ready

@@ -1,8 +1,10 @@
-//! Receives from one source of a broker, and opens it again whenever it is lost.
+//! Receives from one source of a broker, and opens it again whenever it is lost or resumed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
 
 use super::dispatcher::Dispatcher;
@@ -39,7 +41,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                         .receive(&dispatcher, assignment, route, &mut tries)
                         .await
                     {
-                        Ok(()) => return,
+                        Ok(()) => continue,
                         Err(error) => ("the source was lost; opening it again", error),
                     }
                 }
@@ -62,6 +64,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         &mut self,
         dispatcher: &Dispatcher<Db>,
     ) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
+        // Brokers limit how long and how often a delivery may go unacknowledged, so a paused source stays closed.
+        let mut resumed = pin!(dispatcher.wait_for_pause_state(&self.route, false));
+        if resumed.as_mut().now_or_never().is_none() {
+            // The instance must stay ready, or the deploy that the pause waits for could not be rolled out.
+            self.watch.health.record_up();
+            resumed.await;
+        }
         let opening = async {
             let learned = self.source.inspect(&self.demands.needs).await?;
             self.demands.warn(&learned);
@@ -78,7 +87,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
     }
 
-    /// Queues what the assignment delivers until it is lost, or until the shutdown.
+    /// Queues what the assignment delivers until it is lost, paused or shut down.
     async fn receive(
         &self,
         dispatcher: &Dispatcher<Db>,
@@ -89,12 +98,15 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         // Of this assignment alone: what an earlier one left behind is void, and may linger.
         let prefetch = Prefetch::new(dispatcher.prefetch);
         self.watch.meters.follow(&prefetch.slots);
-        // The source is asked even while every slot is taken: that is how its loss is noticed.
-        while let Some(next) = dispatcher
-            .cx
-            .unless_stopped(assignment.deliveries.next())
-            .await
-        {
+        let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
+        loop {
+            // The source is asked even while every slot is taken: that is how its loss is noticed.
+            let next = tokio::select! {
+                biased;
+                () = dispatcher.cx.stop.cancelled() => break,
+                () = &mut paused => break,
+                next = assignment.deliveries.next() => next,
+            };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
             self.watch.meters.consumed.increment(1);
@@ -120,8 +132,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         if stopped.is_err() {
             tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
         }
-        // With the assignment goes the channel that settles its deliveries.
-        prefetch.all_settled().await;
+        // Dropping the assignment closes the channel that settles its deliveries, so only a resume does not wait for them.
+        let resumed = dispatcher.wait_for_pause_state(&route, false);
+        tokio::select! {
+            () = prefetch.all_settled() => {}
+            Some(()) = dispatcher.cx.unless_stopped(resumed) => {}
+        }
         Ok(())
     }
 }

@@ -33,8 +33,8 @@ const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
 /// A failed message with a longer delay is parked, because an operator cannot see or retry it at its source.
 const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 
-/// How often a held job checks whether the breaker has closed.
-const BREAKER_CHECK: Duration = Duration::from_secs(1);
+/// How often a held job checks whether its breaker has closed, or its consumer was resumed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before a job runs again whose commit may have been lost.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
@@ -261,7 +261,10 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
         Status::Finished => return Next::Ack,
         Status::Ready => return Next::Requeue,
         Status::Held(_) if job.must_be_acked() => return Next::Requeue,
-        Status::Held(delay) => delay.min(BREAKER_CHECK),
+        Status::Held(delay) => delay.min(RECHECK_INTERVAL),
+        // A row that belongs to no consumer would be leased again immediately.
+        Status::Paused if job.row().is_some_and(|row| row.consumer.is_none()) => RECHECK_INTERVAL,
+        Status::Paused => return Next::Nack(None),
         Status::Waiting {
             why: Retry::CutOff | Retry::Refused,
             ..
@@ -273,8 +276,7 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
                 && matches!(why, Retry::Infrastructure(_) | Retry::Postponed { .. })
                 && job.history.uncounted_tries < LASTING
                 && delay <= MAX_REQUEST_DELAY;
-            let has_writes = job.park_until.is_some() || job.history.has_unwritten_state();
-            if job.source_can_delay(delay, why) && !has_writes && !stays_for_now {
+            if job.source_can_delay(delay, why) && !job.has_pending_writes() && !stays_for_now {
                 return Next::Nack(Some(delay));
             }
             // A long delay is split up, to notice when the delivery is revoked.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::__private::ErrorClass;
+
 use crate::connection::{STATEMENT_LIMIT, limited, read};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention};
 use crate::process::Context;
@@ -13,6 +15,9 @@ use crate::settings::{Retention, RoutingEntry};
 /// during a deploy would leave its retention behind, and a restored backup would keep an outdated one.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
 
+/// How soon a write that failed is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The values that this process records for one consumer.
 #[derive(Default)]
 struct Declared {
@@ -20,8 +25,11 @@ struct Declared {
     retention: RecordedRetention,
 }
 
-/// The values that this process records, by consumer name.
-pub(crate) struct ConsumerRecords(BTreeMap<String, Declared>);
+pub(crate) struct ConsumerRecords {
+    by_name: BTreeMap<String, Declared>,
+    /// Whether the last attempt to update the rows succeeded.
+    is_written: bool,
+}
 
 impl ConsumerRecords {
     pub(crate) fn new(
@@ -48,19 +56,38 @@ impl ConsumerRecords {
                 declared.retention.sent = whole_seconds(retention.sent);
             }
         }
-        Self(all)
+        Self {
+            by_name: all,
+            is_written: false,
+        }
     }
 
     pub(crate) fn retentions(&self) -> impl Iterator<Item = RecordedRetention> {
-        self.0.values().map(|declared| declared.retention)
+        self.by_name.values().map(|declared| declared.retention)
     }
 
     /// Writes the records at startup, and logs each id rule that differs from the recorded one.
-    pub(crate) async fn register<Db: InboxDatabase>(&self, cx: &Context<Db>) -> sqlx::Result<()> {
-        for row in self.sync(cx).await? {
-            let Some(declared) = self.0.get(&row.name) else {
+    ///
+    /// Returns the names of this process's paused consumers.
+    pub(crate) async fn register<Db: InboxDatabase>(
+        &mut self,
+        cx: &Context<Db>,
+    ) -> sqlx::Result<BTreeSet<String>> {
+        let mut rows = read_rows(cx).await?;
+        match self.write(cx, &mut rows).await {
+            Ok(()) => self.is_written = true,
+            // On SQLite, any long transaction of another process does this, and must not keep this one from starting.
+            Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+                tracing::warn!("the consumer records are locked, and will be written later");
+            }
+            Err(error) => return Err(error),
+        }
+        let mut paused = BTreeSet::new();
+        for row in rows {
+            let Some(declared) = self.by_name.get(&row.name) else {
                 continue;
             };
+            paused.extend(row.paused_at.map(|_| row.name.clone()));
             let Some(recorded) = row.routing_entries() else {
                 tracing::error!(
                     consumer = row.name,
@@ -79,31 +106,44 @@ impl ConsumerRecords {
                 }
             }
         }
-        Ok(())
+        Ok(paused)
     }
 
     /// Refreshes the records until shutdown.
-    pub(crate) async fn run<Db: InboxDatabase>(self, cx: Arc<Context<Db>>) {
-        while cx.sleep(REFRESH_INTERVAL).await.is_some() {
-            if let Some(Err(error)) = cx.unless_stopped(self.sync(&cx)).await {
+    pub(crate) async fn run<Db: InboxDatabase>(mut self, cx: Arc<Context<Db>>) {
+        loop {
+            let refreshing = async {
+                let interval = if self.is_written {
+                    REFRESH_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                };
+                tokio::time::sleep(interval).await;
+                self.write(&cx, &mut read_rows(&cx).await?).await
+            };
+            let Some(result) = cx.unless_stopped(refreshing).await else {
+                return;
+            };
+            self.is_written = result.is_ok();
+            if let Err(error) = result {
                 let error = &error as &dyn std::error::Error;
                 tracing::debug!(error, "the consumer records could not be refreshed");
             }
         }
     }
 
-    /// Returns all rows as they were before this call changed them. Takes no lock if they are up to date.
-    async fn sync<Db: InboxDatabase>(&self, cx: &Context<Db>) -> sqlx::Result<Vec<ConsumerRow>> {
-        let reading = read(&cx.pool, cx.layout.statements(), |conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        });
-        let rows = limited(STATEMENT_LIMIT, "reading the consumer records", reading).await?;
+    /// Updates the table unless `rows` show that it is up to date. Replaces `rows` with those that it found under its locks.
+    async fn write<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        rows: &mut Vec<ConsumerRow>,
+    ) -> sqlx::Result<()> {
         let is_current = |(name, declared): (&String, &Declared)| {
             let mut rows = rows.iter();
             rows.any(|row| row.name == *name && declared.merged_into(row) == *row)
         };
-        if self.0.iter().all(is_current) {
-            return Ok(rows);
+        if self.by_name.iter().all(is_current) {
+            return Ok(());
         }
         let _turn = cx.turn_to_write().await;
         let mut session = cx.open_session().await?;
@@ -111,23 +151,30 @@ impl ConsumerRecords {
             session.begin(&cx.begin).await?;
             let mut table = session.consumers();
             // In the order of their names, so that processes that start together cannot deadlock.
-            for name in self.0.keys() {
+            for name in self.by_name.keys() {
                 table.lock(name).await?;
             }
-            let rows = table.all().await?;
-            for row in &rows {
-                if let Some(declared) = self.0.get(&row.name) {
+            *rows = table.all().await?;
+            for row in &*rows {
+                if let Some(declared) = self.by_name.get(&row.name) {
                     declared.warn_of_new_rules(row);
                     table.update(&declared.merged_into(row)).await?;
                 }
             }
             session.commit().await?;
             session.release().await;
-            Ok(rows)
+            Ok(())
         };
         let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
         limited(limit, "writing the consumer records", writing).await
     }
+}
+
+async fn read_rows<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Vec<ConsumerRow>> {
+    let reading = read(&cx.pool, cx.layout.statements(), |conn, statements| {
+        Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+    });
+    limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
 }
 
 impl Declared {

@@ -21,6 +21,8 @@ pub struct Health {
     pub sources_with_open_breaker: Vec<String>,
     /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
     pub consumers_with_open_breaker: Vec<String>,
+    /// The consumers that an operator has [paused](crate::Admin::pause).
+    pub paused_consumers: Vec<String>,
     /// Consumers with a handler whose last ten tries all failed, as when a partner is away. It is shown
     /// until this instance has a success of its own.
     pub failing_consumers: Vec<String>,
@@ -44,7 +46,7 @@ impl Health {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, open, failing, stuck or at fault, and from ten recent dead letters on.
+    /// Must somebody look? Yes if anything is down, open, paused, failing, stuck or at fault, and from ten recent dead letters on.
     /// Starting and stopping are no reasons.
     ///
     /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
@@ -78,6 +80,7 @@ impl Health {
                 &self.consumers_with_open_breaker,
                 "has an open circuit breaker: every recent message failed permanently",
             ),
+            ("consumer", &self.paused_consumers, "is paused"),
             (
                 "consumer",
                 &self.failing_consumers,
@@ -116,7 +119,7 @@ impl Health {
 pub enum Condition {
     /// Not asked yet, or on the way to it.
     Starting,
-    /// It answers.
+    /// It answers, or is a source that stays closed for a paused consumer.
     Up,
     /// It does not; it is tried again, ever less often, up to every 5 s.
     Down {

@@ -53,6 +53,7 @@ struct State {
     sources: Named<SourceTracker>,
     relay: Option<Arc<RelayTracker>>,
     fault: Mutex<Option<(Instant, String)>>,
+    paused: Mutex<Vec<String>>,
     stop: CancellationToken,
 }
 
@@ -71,6 +72,7 @@ impl Monitor {
             sources,
             relay,
             fault: Mutex::default(),
+            paused: Mutex::default(),
             stop,
         }))
     }
@@ -114,6 +116,7 @@ impl Monitor {
                 .collect(),
             sources_with_open_breaker: names(&state.unrouted, Counters::has_open_breaker),
             consumers_with_open_breaker: names(&state.consumers, Counters::has_open_breaker),
+            paused_consumers: lock(&state.paused).clone(),
             failing_consumers: names(&state.consumers, Counters::is_failing),
             recent_dead_letters: all
                 .map(|(_, counters)| counters.recent_dead_letters())
@@ -146,6 +149,7 @@ impl Monitor {
             }
             let stopped = [
                 &health.consumers_with_open_breaker,
+                &health.paused_consumers,
                 &health.failing_consumers,
             ];
             let consumers = self.0.consumers.iter();
@@ -162,6 +166,10 @@ impl Monitor {
 
     pub(crate) fn database(&self) -> &ConditionTracker {
         &self.0.database
+    }
+
+    pub(crate) fn set_paused(&self, consumers: &BTreeSet<String>) {
+        *lock(&self.0.paused) = consumers.iter().cloned().collect();
     }
 
     /// Logs a fault that a person has to repair, and shows it in the health.

@@ -289,6 +289,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if most == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
             return Ok(());
         }
+        // The first poll after the resume finds the lane due again.
+        if dispatcher.is_paused(backlog.name()) {
+            return Ok(());
+        }
         if self.leases.is_empty() {
             self.renewed_at = Instant::now();
         }

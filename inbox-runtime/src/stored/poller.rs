@@ -83,6 +83,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         let mut rows = StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.layout.statements());
         let found = rows.poll(&self.consumers).await?;
         dispatcher.cx.clock.note(found.now);
+        dispatcher.set_paused(found.paused);
         for (lane, _) in lanes
             .iter()
             .zip(found.are_due)

@@ -68,6 +68,8 @@ macro_rules! __conformance_cases {
                     "The broker stops and starts again.";
                 Crash after_a_crash_of_the_broker_the_inbox_goes_on
                     "The broker is killed and starts again.";
+                Paused a_source_is_opened_again_after_a_pause
+                    "Pausing a consumer stops its source, and resuming it opens the same source again.";
                 TwoInboxes two_inboxes_share_a_queue
                     "Two inboxes consume one queue whose producer repeats itself.";
                 TenThousand ten_thousand_messages_with_duplicates_bill_each_once

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_runtime::Envelope;
 use inbox_runtime::adapter::Peer;
 use inbox_runtime::testing::FailPoint;
+use inbox_runtime::{Admin, Envelope, Tables};
 
 use crate::ensure::{Checked, ensure, ensure_eq};
 use crate::fixture::Fixture;
@@ -222,6 +222,31 @@ pub(crate) async fn odd_ids<R: Rig>() -> Checked {
     app.ensure_billed_once(odd).await
 }
 
+pub(crate) async fn paused<R: Rig>() -> Checked {
+    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let ids = numbered("m", 10);
+    let (before, during) = ids.split_at(5);
+    let (running, record) = app.run().await?;
+    let admin = Admin::open(app.ledger.pool.clone(), &Tables::default()).await?;
+    app.publish(before).await?;
+    app.until_each_acked(&record, before).await?;
+    admin.pause("billing", "conformance").await?;
+    let stopped = async || {
+        Ok(record
+            .events()
+            .iter()
+            .any(|it| matches!(it, Event::Stopped)))
+    };
+    app.queue.eventually("the source stopped", stopped).await?;
+    app.publish(during).await?;
+    tokio::time::sleep(QUIET).await;
+    ensure_eq!(app.ledger.rows().await?, 5, "rows during the pause");
+    admin.resume("billing", "conformance").await?;
+    app.until_each_acked(&record, &ids).await?;
+    app.stop(running).await?;
+    app.ensure_billed_once(ids).await
+}
+
 pub(crate) async fn two_inboxes<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = numbered("m", 200);
@@ -241,7 +266,7 @@ pub(crate) async fn two_inboxes<R: Rig>() -> Checked {
 pub(crate) async fn ten_thousand<R: Rig>() -> Checked {
     const ALL: usize = 10_000;
     const DUPLICATES: usize = 3_000;
-    let app = Fixture::<R>::new(Setup::Shared).await?;
+    let app = Fixture::<R>::new(Setup::Backlog).await?;
     let ids = numbered("m", ALL - DUPLICATES);
     let mut messages = orders(&ids);
     let mut random = fastrand::Rng::with_seed(30);

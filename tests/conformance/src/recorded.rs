@@ -20,6 +20,8 @@ use inbox_runtime::testing::FailPoint;
 pub enum Event {
     /// The runtime tried to open the source; `false` if that failed, or asking its broker before.
     Opened(bool),
+    /// The source has stopped delivering.
+    Stopped,
     /// A delivery was taken.
     Delivered {
         /// The message.
@@ -160,7 +162,7 @@ impl Record {
                 Event::Opened(_) => (now, limit) = (0, 0),
                 Event::Delivered { .. } => now += 1,
                 Event::Settling(deliveries) => now = now.saturating_sub(deliveries.len()),
-                Event::Reached { .. } | Event::Settled { .. } => {}
+                Event::Stopped | Event::Reached { .. } | Event::Settled { .. } => {}
             }
             limit = limit.max(now);
         }
@@ -269,6 +271,7 @@ impl Deliveries for RecordedDeliveries {
 
     async fn stop(&mut self) {
         self.deliveries.stop().await;
+        self.record.add(Event::Stopped);
     }
 }
 

@@ -71,6 +71,7 @@ impl Case {
             Self::Crash => crash_cases::broker_ends::<R>(false).await,
             Self::FanOut => inbox_cases::fan_out::<R>().await,
             Self::OddIds => inbox_cases::odd_ids::<R>().await,
+            Self::Paused => inbox_cases::paused::<R>().await,
             Self::TwoInboxes => inbox_cases::two_inboxes::<R>().await,
             Self::TenThousand => inbox_cases::ten_thousand::<R>().await,
         }

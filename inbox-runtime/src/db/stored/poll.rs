@@ -1,5 +1,6 @@
 //! Finds the messages that are due, and corrects their dates after a clock jump. Each statement runs outside any transaction.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::ConsumerName;
@@ -22,6 +23,8 @@ pub(crate) struct Poll {
     pub(crate) has_stale: bool,
     /// For each consumer, whether a message of it is due.
     pub(crate) are_due: Vec<bool>,
+    /// The consumers that an operator has paused.
+    pub(crate) paused: BTreeSet<String>,
     /// How long until another message of any of them is.
     pub(crate) next_due: Option<Duration>,
 }
@@ -31,6 +34,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
     pub(crate) async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
         let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
+        let records = &Db::table_names(self.statements).consumers;
         // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
         let in_a_day = Db::now_plus("86400000000");
         let of_each = list(consumers, |consumer| {
@@ -40,7 +44,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             format!(
                 "(SELECT 1 {pending} AND {is_due} ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
-                  ORDER BY next_attempt_at LIMIT 1)",
+                  ORDER BY next_attempt_at LIMIT 1), \
+                 (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL)",
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
@@ -52,16 +57,24 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             time = Db::epoch_microseconds(now),
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        let (mut are_due, mut times) = (Vec::new(), Vec::new());
-        for n in 1..=consumers.len() {
-            are_due.push(row.flag(2 * n)?);
-            times.extend(row.optional_integer(2 * n + 1)?.map(moment));
+        let (mut are_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for (consumer, column) in consumers.iter().zip((2..).step_by(3)) {
+            let is_paused = row.flag(column + 2)?;
+            are_due.push(row.flag(column)? && !is_paused);
+            times.extend(row.optional_integer(column + 1)?.map(moment));
+            paused.extend(
+                consumer
+                    .iter()
+                    .filter(|_| is_paused)
+                    .map(ToString::to_string),
+            );
         }
         let now = moment(row.integer(0)?);
         Ok(Poll {
             now,
             has_stale: row.flag(1)?,
             are_due,
+            paused,
             next_due: times
                 .iter()
                 .filter_map(|time| time.duration_since(now).ok())

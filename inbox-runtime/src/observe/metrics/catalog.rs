@@ -39,7 +39,7 @@ catalog! {
     INCIDENTS "inbox.incidents" "What happened on the way, and cost no attempt.";
     LATENCY "inbox.latency" in Seconds "From publishing until the commit, where the broker tells the time.";
     DUPLICATE_AGE "inbox.duplicate.retention_used" "The age of a duplicate as a part of the retention. Beyond 1 it would have run again.";
-    STOPPED "inbox.consumer.stopped" "1 while its circuit breaker is open, or its last ten tries have failed.";
+    STOPPED "inbox.consumer.stopped" "1 while it is paused, its circuit breaker is open, or its last ten tries have failed.";
     SOURCE_UP "inbox.source.up" "1 while it is being consumed.";
     UNSETTLED "inbox.source.unsettled" "Deliveries in hand. At the prefetch the source delivers no more.";
     DATABASE_UP "inbox.database.up" "1 while the database answers.";
