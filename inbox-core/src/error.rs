@@ -57,10 +57,10 @@ impl HandlerError {
     }
 
     /// The upper limit of a delay: ten years.
-    pub const LONGEST_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+    pub const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
     /// The handler failed and asks for the next try no earlier than after `delay`, or after
-    /// [`LONGEST_DELAY`](Self::LONGEST_DELAY) where it asks for more.
+    /// [`MAX_DELAY`](Self::MAX_DELAY) where it asks for more.
     pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
         source.into().marked(Kind::RetryAfter(delay))
     }

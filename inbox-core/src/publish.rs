@@ -23,7 +23,7 @@ use crate::tx::Tx;
 
 /// The most bytes of a destination in the outbox.
 pub const MAX_DESTINATION_BYTES: usize = 1000;
-const LONGEST_DELAY: Duration = Duration::from_hours(36_525 * 24);
+const MAX_DELAY: Duration = Duration::from_hours(36_525 * 24);
 
 impl<Db: Database> Tx<Db> {
     /// Publishes `message` as JSON if this transaction commits. What a destination is, says the relay's publisher.
@@ -214,7 +214,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             || destination.contains('\0')
         {
             format!("a destination has 1 to {MAX_DESTINATION_BYTES} bytes, and no U+0000")
-        } else if self.delay > LONGEST_DELAY {
+        } else if self.delay > MAX_DELAY {
             format!("its delay of {:?} is more than 100 years", self.delay)
         } else if bytes as u64 > self.target.largest_payload {
             let most = self.target.largest_payload;

@@ -36,15 +36,15 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) reporter: Option<Reporter<Db>>,
 }
 
-/// What a shutdown left undone. Nothing of it is lost: the brokers deliver it again.
+/// The work that a shutdown left unfinished. The brokers deliver these messages again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// Deliveries handed back without having been started, while they waited for another try, or with a transaction
-    /// that several shared and whose handler was cut off. Each counts once for every consumer that had not finished it.
-    pub handed_back: usize,
+    /// Deliveries that were nacked because they had not started, were waiting for a retry, or shared a transaction
+    /// with an aborted handler. Each counts once for every consumer that had not finished it.
+    pub nacked: usize,
     /// Handlers that were still running when the shutdown timeout expired, and were rolled back.
-    pub cut_off: usize,
+    pub aborted: usize,
 }
 
 impl<Db: InboxDatabase> Inbox<Db> {
@@ -160,7 +160,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// # Errors
     ///
     /// Fails like [`dry_run`](Self::dry_run).
-    pub async fn dry_run_dead(
+    pub async fn dry_run_dead_letters(
         &self,
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
@@ -197,8 +197,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
             }
         };
         tracing::info!(
-            handed_back = stopped.handed_back,
-            cut_off = stopped.cut_off,
+            nacked = stopped.nacked,
+            aborted = stopped.aborted,
             "stopped"
         );
         stopped
@@ -270,7 +270,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             cut_off
         });
         // What was not started goes back at once, for other processes to have, not when the last handler is done.
-        let mut handed_back = 0;
+        let mut nacked = 0;
         let cut_off = loop {
             let unstarted = async {
                 cx.stop.cancelled().await;
@@ -278,14 +278,14 @@ impl<Db: InboxDatabase> Inbox<Db> {
             };
             tokio::select! {
                 biased;
-                jobs = unstarted => handed_back += nack(jobs, None).await,
+                jobs = unstarted => nacked += nack(jobs, None).await,
                 cut_off = &mut ending => break cut_off,
             }
         };
-        handed_back += nack(dispatcher.queue.try_drain(), None).await;
+        nacked += nack(dispatcher.queue.try_drain(), None).await;
         ShutdownReport {
-            handed_back,
-            cut_off,
+            nacked,
+            aborted: cut_off,
         }
     }
 }

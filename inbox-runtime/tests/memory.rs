@@ -143,7 +143,7 @@ async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
         settle(&assignment, second.token, Disposition::Ack).await,
         Err(SettleError::Failed(_))
     ));
-    assert_eq!(broker.settled()[1].effect, Effect::Foreign);
+    assert_eq!(broker.settled()[1].effect, Effect::UnknownToken);
     assert_eq!(broker.queue_state(QUEUE).outstanding, 2);
 }
 
@@ -181,7 +181,7 @@ async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
     let broker = broker_with(&["a"]);
     let source = broker
         .queue(QUEUE)
-        .behave_as(Capabilities::new().max_delay(Duration::from_secs(5)));
+        .with_capabilities(Capabilities::new().max_delay(Duration::from_secs(5)));
     let mut assignment = open(&source, 1).await;
     let started = Instant::now();
     let delivery = next(&mut assignment).await;
@@ -198,8 +198,8 @@ async fn a_broker_without_delays_redelivers_at_once() {
     let broker = broker_with(&["a", "b"]);
     let source = broker
         .queue(QUEUE)
-        .behave_as(Capabilities::new())
-        .uncounted();
+        .with_capabilities(Capabilities::new())
+        .without_delivery_count();
     assert!(source.capabilities().counts_nacks);
     let mut assignment = open(&source, 1).await;
     let delivery = next(&mut assignment).await;
@@ -218,7 +218,7 @@ async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
     let broker = broker_with(&["a"]);
     let source = broker
         .queue(QUEUE)
-        .behave_as(Capabilities::new().settle_window(Duration::from_secs(10)));
+        .with_capabilities(Capabilities::new().settle_window(Duration::from_secs(10)));
     let mut assignment = open(&source, 1).await;
     let started = Instant::now();
     let late = next(&mut assignment).await;
@@ -237,7 +237,7 @@ async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_ack_brings_the_message_again() {
-    for how in [LostAck::Silently, LostAck::Gone] {
+    for how in [LostAck::Silent, LostAck::Gone] {
         let broker = broker_with(&["a"]);
         broker.lose_ack(QUEUE, "a", 2, how);
         let mut assignment = open(&broker.queue(QUEUE), 1).await;
@@ -245,7 +245,7 @@ async fn a_lost_ack_brings_the_message_again() {
         settle(&assignment, first.token, NACK).await.unwrap();
         let second = next(&mut assignment).await;
         let answer = settle(&assignment, second.token, Disposition::Ack).await;
-        assert_eq!(answer.is_ok(), how == LostAck::Silently);
+        assert_eq!(answer.is_ok(), how == LostAck::Silent);
         let third = next(&mut assignment).await;
         assert_eq!(third.earlier_deliveries, Some(2));
         settle(&assignment, third.token, Disposition::Ack)
@@ -253,7 +253,7 @@ async fn a_lost_ack_brings_the_message_again() {
             .unwrap();
         broker.until_idle().await;
         let effects: Vec<Effect> = broker.settled().iter().map(|s| s.effect).collect();
-        let lost = if how == LostAck::Silently {
+        let lost = if how == LostAck::Silent {
             Effect::AckLost
         } else {
             Effect::Gone
@@ -397,7 +397,7 @@ async fn settling_a_delivery_twice_is_seen() {
         settle(&assignment, forged, Disposition::Ack).await,
         Err(SettleError::Failed(_))
     ));
-    assert_eq!(broker.settled()[1].effect, Effect::Twice);
+    assert_eq!(broker.settled()[1].effect, Effect::AlreadySettled);
     assert_eq!(broker.queue_state(QUEUE).ready, 1);
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::services::{Order, charge, place, write_receipt};
-use crate::world::{CardService, Network, Trouble};
+use crate::world::{CardService, Faults, Network};
 
 const ACCOUNTS: [&str; 3] = ["ada", "bob", "cleo"];
 const ORDERS: usize = 30;
@@ -37,9 +37,9 @@ async fn main() -> Result<(), BoxError> {
     let shop = Books::open(folder.path(), "orders").await?;
     let billing = Books::open(folder.path(), "charges").await?;
     let receipts = Books::open(folder.path(), "receipts").await?;
-    let (broker, trouble) = (MemoryBroker::new(), Trouble::default());
-    let card = CardService::new(trouble.clone());
-    let network = || Network(broker.clone(), trouble.clone());
+    let (broker, faults) = (MemoryBroker::new(), Faults::default());
+    let card = CardService::new(faults.clone());
+    let network = || Network(broker.clone(), faults.clone());
 
     let services = [
         shop.inbox().relay(network()),
@@ -48,7 +48,7 @@ async fn main() -> Result<(), BoxError> {
             .source("orders", broker.queue("orders"))
             .register(charge::handler())
             .state(card.clone())
-            .state(trouble.clone())
+            .state(faults.clone())
             .relay(network()),
         receipts
             .inbox()
@@ -84,7 +84,7 @@ async fn main() -> Result<(), BoxError> {
     }
 
     println!("\nOn the way:");
-    trouble.report();
+    faults.report();
     check([&shop, &billing, &receipts], card.payments()).await
 }
 

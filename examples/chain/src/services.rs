@@ -4,7 +4,7 @@ use inbox_runtime::{HandlerError, Publish as _, State, Steps, Tx, inbox_handler}
 use serde::{Deserialize, Serialize};
 use sqlx::{Sqlite, SqlitePool};
 
-use crate::world::{CardService, Payment, Trouble};
+use crate::world::{CardService, Faults, Payment};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -38,7 +38,7 @@ pub(crate) async fn charge(
     order: Order,
     steps: Steps<Sqlite>,
     State(card): State<CardService>,
-    State(trouble): State<Trouble>,
+    State(faults): State<Faults>,
 ) -> Result<(), HandlerError> {
     let payment = steps
         .run("charge", |key| card.charge(key, order.cents))
@@ -59,7 +59,7 @@ pub(crate) async fn charge(
     tx.publish("charges", &charged)
         .key(&charged.account)
         .await?;
-    trouble.strike("a transaction of billing failed after the call")
+    faults.strike("a transaction of billing failed after the call")
 }
 
 /// Receipts: the end of the chain.

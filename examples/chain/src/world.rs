@@ -15,11 +15,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts the chances of each kind of trouble.
+/// Counts the chances of each kind of fault.
 #[derive(Clone, Default)]
-pub(crate) struct Trouble(Arc<Mutex<BTreeMap<&'static str, u32>>>);
+pub(crate) struct Faults(Arc<Mutex<BTreeMap<&'static str, u32>>>);
 
-impl Trouble {
+impl Faults {
     pub(crate) fn strike(&self, what: &'static str) -> Result<(), HandlerError> {
         let mut chances = lock(&self.0);
         let chance = chances.entry(what).or_default();
@@ -39,7 +39,7 @@ impl Trouble {
 }
 
 /// The way to the broker. A relay that gets no confirm cannot know that its message has arrived, and sends it again.
-pub(crate) struct Network(pub(crate) MemoryBroker, pub(crate) Trouble);
+pub(crate) struct Network(pub(crate) MemoryBroker, pub(crate) Faults);
 
 #[async_trait]
 impl Publisher for Network {
@@ -65,20 +65,20 @@ pub(crate) struct Payment {
 #[derive(Clone)]
 pub(crate) struct CardService {
     payments: Arc<Mutex<BTreeMap<String, Payment>>>,
-    trouble: Trouble,
+    faults: Faults,
 }
 
 impl CardService {
-    pub(crate) fn new(trouble: Trouble) -> Self {
+    pub(crate) fn new(faults: Faults) -> Self {
         let payments = Arc::default();
-        Self { payments, trouble }
+        Self { payments, faults }
     }
 
     pub(crate) async fn charge(&self, key: String, cents: i64) -> Result<Payment, HandlerError> {
         let mut payments = lock(&self.payments);
         let number = payments.len() as i64 + 1;
         let payment = *payments.entry(key).or_insert(Payment { number, cents });
-        self.trouble
+        self.faults
             .strike("the card service took the money, and its answer was lost")?;
         Ok(payment)
     }

@@ -68,7 +68,7 @@ fn export_metrics() -> Result<Router, BoxError> {
 
 fn configure(pool: SqlitePool, broker: &MemoryBroker) -> InboxBuilder<Sqlite> {
     // Without delays of its own, like RabbitMQ: a message that fails is parked.
-    let queue = |name| broker.queue(name).behave_as(Capabilities::new());
+    let queue = |name| broker.queue(name).with_capabilities(Capabilities::new());
     Inbox::builder(pool)
         .source("orders", queue("orders"))
         .source("charges", queue("charges"))

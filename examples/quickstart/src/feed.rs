@@ -15,7 +15,7 @@ use crate::orders::{Ledger, Orders};
 use crate::screen::Screen;
 
 /// How many messages may wait in the queue: few at first, so that what is shown comes in a readable order.
-const fn most_waiting(number: u64) -> usize {
+const fn max_waiting(number: u64) -> usize {
     if number < 50 { 3 } else { 200 }
 }
 
@@ -23,10 +23,10 @@ const fn most_waiting(number: u64) -> usize {
 const LOG_EVERY: u64 = 10_000;
 
 /// How often the connection breaks in one run; each time costs the consumers some moments.
-const MOST_CUTS: u64 = 10;
+const MAX_CUTS: u64 = 10;
 
 /// What goes wrong, and when.
-pub(crate) struct Troubles {
+pub(crate) struct Faults {
     broker: MemoryBroker,
     screen: &'static Screen,
     crash_after: Option<NonZeroU64>,
@@ -37,7 +37,7 @@ pub(crate) struct Troubles {
     delivered: AtomicU64,
 }
 
-impl Troubles {
+impl Faults {
     pub(crate) fn new(
         broker: MemoryBroker,
         crash_after: Option<NonZeroU64>,
@@ -54,7 +54,7 @@ impl Troubles {
         }
     }
 
-    /// Sends the `number`th message, with the trouble that is its turn.
+    /// Sends the `number`th message, with the fault that is its turn.
     fn send(&self, number: u64, envelope: Envelope, before_last: Option<&Envelope>) {
         let name = envelope.id.clone();
         let name = name.as_deref();
@@ -69,7 +69,7 @@ impl Troubles {
                 self.broker.lose_ack(QUEUE, id, 1, LostAck::Gone);
                 self.broker.publish(QUEUE, envelope);
             }
-            (3, Some(id)) if self.cuts_planned.fetch_add(1, Ordering::Relaxed) < MOST_CUTS => {
+            (3, Some(id)) if self.cuts_planned.fetch_add(1, Ordering::Relaxed) < MAX_CUTS => {
                 self.screen.sent(
                     name,
                     "sent, and the connection will break between its COMMIT and its ack",
@@ -142,7 +142,7 @@ pub(crate) async fn feed(
     orders: &mut Orders,
     before: &Ledger,
     broker: &MemoryBroker,
-    troubles: &Troubles,
+    faults: &Faults,
     screen: &'static Screen,
 ) -> Result<(), String> {
     let mut number = 0;
@@ -160,14 +160,14 @@ pub(crate) async fn feed(
             envelope = envelope.id(id);
         }
         let [before_last, last] = last_two;
-        troubles.send(number, envelope.clone(), before_last.as_ref());
+        faults.send(number, envelope.clone(), before_last.as_ref());
         last_two = [last, Some(envelope)];
         number += 1;
         if number % LOG_EVERY == 0 {
             broker.until_idle().await;
-            troubles.count_log();
+            faults.count_log();
         }
-        while broker.queue_state(QUEUE).ready > most_waiting(number) {
+        while broker.queue_state(QUEUE).ready > max_waiting(number) {
             screen.progress(orders.lines());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }

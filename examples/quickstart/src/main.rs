@@ -30,7 +30,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::watch;
 
-use crate::feed::Troubles;
+use crate::feed::Faults;
 use crate::options::{Command, Options};
 use crate::orders::{Ledger, Orders};
 use crate::screen::Screen;
@@ -124,12 +124,12 @@ async fn run(options: &Options) -> Result<bool, String> {
     ));
 
     let broker = MemoryBroker::new();
-    let troubles = Arc::new(Troubles::new(broker.clone(), options.crash_after, screen));
+    let faults = Arc::new(Faults::new(broker.clone(), options.crash_after, screen));
     let (stop, _) = watch::channel(());
     // Two instances of one service, as behind any queue: copies of a message can be in flight at the same time.
     let mut instances = Vec::new();
     for _ in 0..2 {
-        let troubles = Arc::clone(&troubles);
+        let faults = Arc::clone(&faults);
         let inbox = Inbox::builder(pool.clone())
             .source(QUEUE, broker.queue(QUEUE))
             .register(book::handler())
@@ -138,7 +138,7 @@ async fn run(options: &Options) -> Result<bool, String> {
             .prefetch(4)
             .on_fail_point(move |point, id| {
                 if point == FailPoint::AfterCommit {
-                    troubles.between_commit_and_ack(id);
+                    faults.between_commit_and_ack(id);
                 }
             })
             .build()
@@ -150,14 +150,14 @@ async fn run(options: &Options) -> Result<bool, String> {
         })));
     }
 
-    let fed = feed::feed(&mut orders, &before, &broker, &troubles, screen).await;
+    let fed = feed::feed(&mut orders, &before, &broker, &faults, screen).await;
     broker.until_idle().await;
     let _ = stop.send(());
     for instance in instances {
         instance.await.map_err(|error| error.to_string())?;
     }
     fed?;
-    let is_right = screen::summary(&pool, &orders, troubles.delivered(), screen)
+    let is_right = screen::summary(&pool, &orders, faults.delivered(), screen)
         .await
         .map_err(|error| format!("database {}: {error}", options.database.display()))?;
     if options.dashboard {

@@ -17,7 +17,7 @@ use crate::OrderPlaced;
 const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/orders.ndjson");
 
 /// A longer line is a mistake rather than an order, and a broker would not take it.
-const LONGEST_LINE: usize = 1 << 20;
+const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// The lines of the input and what is known of them.
 pub(crate) struct Orders {
@@ -117,7 +117,7 @@ impl Orders {
     pub(crate) fn next(&mut self, before: &Ledger) -> Result<Option<Line>, String> {
         loop {
             let mut line = Vec::new();
-            let mut limited = (&mut self.reader).take(LONGEST_LINE as u64 + 2);
+            let mut limited = (&mut self.reader).take(MAX_LINE_BYTES as u64 + 2);
             let read = limited.read_until(b'\n', &mut line).map_err(|error| {
                 format!(
                     "{} cannot be read after line {}: {error}",
@@ -131,9 +131,9 @@ impl Orders {
             while matches!(line.last(), Some(b'\n' | b'\r')) {
                 line.pop();
             }
-            if line.len() > LONGEST_LINE {
+            if line.len() > MAX_LINE_BYTES {
                 return Err(format!(
-                    "line {} of {} is longer than {LONGEST_LINE} bytes: is it one JSON object per line?\n  help: split \
+                    "line {} of {} is longer than {MAX_LINE_BYTES} bytes: is it one JSON object per line?\n  help: split \
                      or remove it; the lines before it are done, and starting again does not book them twice",
                     self.number, self.name
                 ));

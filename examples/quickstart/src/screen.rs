@@ -19,7 +19,7 @@ const DETAILS: u64 = 100;
 /// How many bad lines are listed.
 const LISTED: usize = 20;
 
-/// Texts of the runtime about troubles that this example makes itself, and shows itself.
+/// Texts of the runtime about faults that this example makes itself, and shows itself.
 const EXPECTED: [&str; 4] = [
     "kept as a dead letter",
     "another payload under an id",

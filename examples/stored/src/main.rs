@@ -146,7 +146,7 @@ async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError
     let request = ReplayRequest {
         id: "tax-19",
         by: "grace",
-        why: "the German rate was wrong",
+        reason: "the German rate was wrong",
     };
     println!(
         "\nFriday: {}.",

@@ -61,7 +61,7 @@ pub enum PublishError {
     },
     /// The broker refused it, and may take it later: a queue is full, a permission is missing.
     #[error("the broker refused the message for `{destination}`: {reason}")]
-    Refused {
+    Rejected {
         /// Where it should have gone.
         destination: String,
         /// What the broker said.

@@ -39,7 +39,7 @@ pub enum Reply {
     /// The handler [rejected](crate::HandlerError::reject) it.
     Rejected,
     /// Another payload was processed under its id.
-    OtherPayload,
+    PayloadMismatch,
     /// A copy is in work.
     InProgress,
     /// The handler failed.

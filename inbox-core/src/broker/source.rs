@@ -178,7 +178,7 @@ impl SourceError {
     }
 
     /// An error with its cause.
-    pub fn caused(what: impl Into<String>, source: impl Into<BoxError>) -> Self {
+    pub fn with_source(what: impl Into<String>, source: impl Into<BoxError>) -> Self {
         Self {
             what: what.into(),
             source: Some(source.into()),

@@ -138,7 +138,7 @@ pub trait Messages: Sized {
     ///
     /// # Errors
     ///
-    /// [`CallError::Decode`] for a single one, [`CallError::DecodeSome`] where they are several.
+    /// [`CallError::Decode`] for a single one, [`CallError::DecodeBatch`] where they are several.
     fn decode_all(incoming: &[Incoming<'_>]) -> Result<Self, CallError>;
 }
 
@@ -159,7 +159,7 @@ impl<M: Message> Messages for Batch<M> {
         if undecodable.is_empty() {
             Ok(Self(batch))
         } else {
-            Err(CallError::DecodeSome(undecodable))
+            Err(CallError::DecodeBatch(undecodable))
         }
     }
 }
@@ -197,8 +197,8 @@ impl<T: Message> SingleMessage for T {
 )]
 pub trait FromBatch: Sized {
     /// Says what the builder must be able to provide; asked once, before the first message.
-    fn requirements(needs: &mut Requirements) {
-        let _ = needs;
+    fn requirements(requirements: &mut Requirements) {
+        let _ = requirements;
     }
 
     /// Makes the value for one call.
@@ -210,8 +210,8 @@ pub trait FromBatch: Sized {
 }
 
 impl<T: SharedState> FromBatch for State<T> {
-    fn requirements(needs: &mut Requirements) {
-        <Self as FromDelivery>::requirements(needs);
+    fn requirements(requirements: &mut Requirements) {
+        <Self as FromDelivery>::requirements(requirements);
     }
 
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {

@@ -34,8 +34,8 @@ use crate::message::{Envelope, Headers, MessageId};
 )]
 pub trait FromDelivery: Sized {
     /// Says what the builder must be able to provide; asked once, before the first message.
-    fn requirements(needs: &mut Requirements) {
-        let _ = needs;
+    fn requirements(requirements: &mut Requirements) {
+        let _ = requirements;
     }
 
     /// Makes the value for one message.
@@ -51,8 +51,8 @@ pub trait FromDelivery: Sized {
 pub struct State<T>(pub T);
 
 impl<T: SharedState> FromDelivery for State<T> {
-    fn requirements(needs: &mut Requirements) {
-        needs.state::<T>();
+    fn requirements(requirements: &mut Requirements) {
+        requirements.state::<T>();
     }
 
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {

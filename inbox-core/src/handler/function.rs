@@ -31,7 +31,7 @@ pub trait Handler: Send + Sync + 'static {
     fn spec(&self) -> HandlerSpec;
 
     /// What the parameters need from the builder. Asked once, before the first message.
-    fn requirements(&self, needs: &mut Requirements);
+    fn requirements(&self, requirements: &mut Requirements);
 
     /// Decodes, extracts and runs the handler in the open transaction.
     ///
@@ -109,9 +109,9 @@ impl<Db: Database> Handler for HandlerFn<Db> {
         self.spec
     }
 
-    fn requirements(&self, needs: &mut Requirements) {
+    fn requirements(&self, requirements: &mut Requirements) {
         for ask in self.requirements {
-            ask(needs);
+            ask(requirements);
         }
     }
 

@@ -67,7 +67,7 @@ pub enum CallError {
     Decode(#[from] DecodeError),
     /// The messages at these positions of a batch cannot be decoded: the batch is tried again without them.
     #[error("some messages of the batch cannot be decoded")]
-    DecodeSome(Vec<usize>),
+    DecodeBatch(Vec<usize>),
     /// The configuration is at fault: the message is kept and tried again, never dead-lettered for it.
     #[error(transparent)]
     Extract(#[from] ExtractError),
@@ -118,8 +118,8 @@ impl<E: IntoHandlerError> HandlerOutcome for Result<Response, E> {
         self.map(Some).map_err(failed)
     }
 
-    fn requirements(needs: &mut Requirements) {
-        needs.client();
+    fn requirements(requirements: &mut Requirements) {
+        requirements.client();
     }
 }
 

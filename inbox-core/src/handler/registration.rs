@@ -19,7 +19,7 @@ pub trait HandlerOn<Db: Database>: Send + Sync + 'static {
     fn spec(&self) -> HandlerSpec;
 
     /// [`Handler::requirements`].
-    fn requirements(&self, needs: &mut Requirements);
+    fn requirements(&self, requirements: &mut Requirements);
 
     /// [`Handler::call`], in a transaction of the inbox.
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a>;
@@ -42,8 +42,8 @@ where
         Handler::spec(self)
     }
 
-    fn requirements(&self, needs: &mut Requirements) {
-        Handler::requirements(self, needs);
+    fn requirements(&self, requirements: &mut Requirements) {
+        Handler::requirements(self, requirements);
     }
 
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {

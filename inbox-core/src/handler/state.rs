@@ -109,16 +109,16 @@ mod tests {
 
     #[test]
     fn missing_state_is_named() {
-        let mut needs = Requirements::default();
-        needs.state::<u64>();
-        needs.state::<String>();
+        let mut requirements = Requirements::default();
+        requirements.state::<u64>();
+        requirements.state::<String>();
         let mut state = StateMap::new();
         assert!(state.insert(7_u64));
         assert!(
             !state.insert(8_u64),
             "the second value of a type is reported"
         );
-        let missing = needs.missing(&state);
+        let missing = requirements.missing(&state);
         assert_eq!(missing.len(), 1);
         assert!(missing[0].type_name().contains("String"));
     }

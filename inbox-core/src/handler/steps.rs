@@ -120,7 +120,7 @@ impl<Db: Database> Steps<Db> {
     /// # Errors
     ///
     /// That of the first call.
-    pub async fn run_remembering_error<T, E, Call>(
+    pub async fn run_caching_error<T, E, Call>(
         &self,
         name: &str,
         call: impl FnOnce(String) -> Call,

@@ -16,10 +16,10 @@ use super::{cloud_event, encoding};
 #[non_exhaustive]
 pub enum IdProblem {
     /// No id was found where the consumer looks for it.
-    #[error("the message id is missing: looked at {looked_at}")]
+    #[error("the message id is missing: looked at {searched}")]
     Missing {
         /// The places.
-        looked_at: String,
+        searched: String,
     },
     /// An id was found, and it cannot be used.
     #[error("{problem} (from {place})")]
@@ -140,12 +140,12 @@ impl Envelope {
         if places.contains(&IdSource::CloudEvents) {
             cloud_event::is_structured(self).map_err(|why| Place::CloudEvents.unreadable(why))?;
         }
-        let looked_at: Vec<_> = places
+        let searched: Vec<_> = places
             .iter()
             .map(|source| Place::of(source).to_string())
             .collect();
         Err(IdProblem::Missing {
-            looked_at: looked_at.join(", "),
+            searched: searched.join(", "),
         })
     }
 
@@ -267,7 +267,7 @@ impl<'a> Place<'a> {
 
     fn missing(self) -> IdProblem {
         IdProblem::Missing {
-            looked_at: self.to_string(),
+            searched: self.to_string(),
         }
     }
 }

@@ -26,7 +26,7 @@ impl PayloadHash {
 
     /// Whether the stored hash is of the same algorithm and says that the payload was another one.
     #[must_use]
-    pub fn contradicts(&self, stored: Option<&[u8]>) -> bool {
+    pub fn differs_from(&self, stored: Option<&[u8]>) -> bool {
         stored.is_some_and(|stored| stored.first() == self.0.first() && stored != self.0)
     }
 }
@@ -38,11 +38,11 @@ mod tests {
     #[test]
     fn hashes_of_another_algorithm_contradict_nothing() {
         let hash = PayloadHash::of(b"a");
-        assert!(!hash.contradicts(None));
-        assert!(!hash.contradicts(Some(hash.as_bytes())));
-        assert!(hash.contradicts(Some(PayloadHash::of(b"b").as_bytes())));
+        assert!(!hash.differs_from(None));
+        assert!(!hash.differs_from(Some(hash.as_bytes())));
+        assert!(hash.differs_from(Some(PayloadHash::of(b"b").as_bytes())));
         let mut newer = PayloadHash::of(b"b").as_bytes().to_vec();
         newer[0] = 2;
-        assert!(!hash.contradicts(Some(&newer)));
+        assert!(!hash.differs_from(Some(&newer)));
     }
 }

@@ -13,10 +13,10 @@ use crate::db::{DeadLetterReason, ReplayRecord};
 pub enum AdminError {
     /// A table or schema name is invalid.
     #[error(transparent)]
-    Names(#[from] InvalidTableNames),
+    InvalidTableNames(#[from] InvalidTableNames),
     /// The tables are missing or outdated, or the database cannot hold an inbox.
     #[error("the inbox tables cannot be opened: {}", problems.join("; "))]
-    Unusable {
+    InvalidSchema {
         /// One sentence for each problem.
         problems: Vec<String>,
     },
@@ -46,7 +46,7 @@ pub enum AdminError {
     },
     /// The dead letter's message has a claim, so a normal replay would be a duplicate.
     #[error(
-        "dead letter {id} (`{reason}`) can only be replayed by force, because {why}; fix the data by hand and discard \
+        "dead letter {id} (`{reason}`) can only be replayed by force, because {explanation}; fix the data by hand and discard \
          it, or run the handler again with `force_replay`"
     )]
     NeedsForce {
@@ -55,7 +55,7 @@ pub enum AdminError {
         /// Its reason.
         reason: DeadLetterReason,
         /// Why a replay is not safe.
-        why: &'static str,
+        explanation: &'static str,
     },
     /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(

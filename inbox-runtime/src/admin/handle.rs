@@ -82,7 +82,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::Unusable`] if tables are missing or outdated, or an inbox could not start on this database.
+    /// Returns [`AdminError::InvalidSchema`] if tables are missing or outdated, or an inbox could not start on this database.
     pub async fn open(pool: Pool<Db>, tables: &Tables) -> Result<Self, AdminError> {
         Self::open_with(pool, tables, false).await
     }
@@ -117,14 +117,14 @@ impl<Db: InboxDatabase> Admin<Db> {
             // The connection does not match the configuration.
             Err(sqlx::Error::Configuration(problem)) => {
                 let problems = vec![problem.to_string()];
-                return Err(AdminError::Unusable { problems });
+                return Err(AdminError::InvalidSchema { problems });
             }
             inspection => inspection?,
         };
         conn.done();
         let problems = texts(&inspection.findings, Severity::Problem);
         if !problems.is_empty() {
-            return Err(AdminError::Unusable { problems });
+            return Err(AdminError::InvalidSchema { problems });
         }
         Ok(Self::new(
             pool,

@@ -69,7 +69,7 @@ pub(super) use id_options;
 /// A [`PublishError`] without its destination, so that `?` can make one of any error.
 pub(super) enum Unpublished {
     Unroutable,
-    Refused(String),
+    Rejected(String),
     Invalid(String),
     Failed(BoxError),
 }
@@ -85,7 +85,7 @@ impl Unpublished {
         let destination = destination.to_owned();
         match self {
             Self::Unroutable => PublishError::Unroutable { destination },
-            Self::Refused(reason) => PublishError::Refused {
+            Self::Rejected(reason) => PublishError::Rejected {
                 destination,
                 reason,
             },

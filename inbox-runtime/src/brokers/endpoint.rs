@@ -106,7 +106,7 @@ impl Locator {
                 |_| Err(format!("it did not answer within {PROVIDER_TIMEOUT:?}").into()),
             )
             .map_err(|error| {
-                SourceError::caused(
+                SourceError::with_source(
                     "the function given to `from_provider` gave no endpoint",
                     error,
                 )

@@ -32,12 +32,12 @@ const IDLE_MARGIN: Duration = Duration::from_secs(30);
 /// How long a claim waits for a copy elsewhere while a client or every other worker waits for it.
 const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// `asked` has an entry for each source. `None` only for values that the checks refuse.
+/// `inspected` has an entry for each source. `None` only for values that the checks refuse.
 pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
     layout: Layout<Db>,
     clock: Clock,
-    asked: Vec<(BrokerInfo, SourceChecks)>,
+    inspected: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let prefetch = NonZeroUsize::new(config.prefetch())?;
@@ -65,8 +65,9 @@ pub(super) fn assemble<Db: InboxDatabase>(
         unrouted,
     };
     let mut receivers = Vec::new();
-    for ((name, source), (learned, demands)) in
-        std::mem::take(&mut config.sources).into_iter().zip(asked)
+    for ((name, source), (info, checks)) in std::mem::take(&mut config.sources)
+        .into_iter()
+        .zip(inspected)
     {
         let unrouted = Arc::new(Counters::new(""));
         let mut route = Route {
@@ -76,7 +77,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             source: name,
             breaker: Arc::new(Breaker::new(config.settings.breaker, &unrouted)),
             unrouted,
-            ..any_source.with(learned.capabilities)
+            ..any_source.with(info.capabilities)
         };
         route
             .subscribers
@@ -88,7 +89,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             }),
             source,
             route,
-            demands,
+            checks,
         });
     }
     let stop = CancellationToken::new();

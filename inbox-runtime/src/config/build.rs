@@ -19,7 +19,7 @@ use crate::observe::Clock;
 use crate::process::{FEW_ATTEMPTS, listens_to};
 
 /// How long a broker may take to report its settings before the inbox is built without them.
-const LEARN_LIMIT: Duration = Duration::from_secs(5);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox<Db>, BuildError> {
     let mut problems = checks::problems(&config);
@@ -36,15 +36,15 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         }
         Err(of_database) => problems.extend_from_slice(of_database),
     }
-    let mut asking = Vec::new();
+    let mut inspections = Vec::new();
     for (name, source) in &config.sources {
-        let demands = demands_on(&config, name, inspection.as_ref().ok());
-        asking.push(async { (ask_broker(&**source, &demands).await, demands) });
+        let checks = source_checks(&config, name, inspection.as_ref().ok());
+        inspections.push(async { (inspect_broker(&**source, &checks).await, checks) });
     }
-    let mut asked = join_all(asking).await;
-    for (learned, demands) in &mut asked {
-        demands.warn(learned);
-        problems.extend(demands.unmet(learned));
+    let mut inspected = join_all(inspections).await;
+    for (info, checks) in &mut inspected {
+        checks.warn(info);
+        problems.extend(checks.unmet(info));
     }
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
@@ -57,7 +57,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 config.settings.listen_notify,
             );
             let layout = layout.with_fault(config.fault.clone());
-            assemble(config, layout, clock, asked)
+            assemble(config, layout, clock, inspected)
         }
         _ => None,
     };
@@ -106,7 +106,7 @@ fn not_inspected(error: &sqlx::Error) -> String {
     format!("the database cannot be inspected: {}", with_causes(error))
 }
 
-fn demands_on<Db: InboxDatabase>(
+fn source_checks<Db: InboxDatabase>(
     config: &Config<Db>,
     name: &str,
     inspection: Option<&Inspection<Db>>,
@@ -117,7 +117,7 @@ fn demands_on<Db: InboxDatabase>(
         .filter(|spec| listens_to(spec, name) && !spec.is_stored())
         .collect();
     let max_timeout = handlers.iter().map(|spec| spec.timeout).max();
-    let most_attempts = handlers
+    let max_attempts = handlers
         .iter()
         .map(|spec| spec.max_attempts.unwrap_or(FEW_ATTEMPTS))
         .max();
@@ -125,11 +125,11 @@ fn demands_on<Db: InboxDatabase>(
     let stated = stated.filter(|(source, _)| source == name);
     SourceChecks {
         source: name.to_owned(),
-        needs: ConsumerLimits::new(
+        limits: ConsumerLimits::new(
             NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
             max_timeout.unwrap_or_default(),
             // Until it is stored, a message must survive some crashes too.
-            most_attempts.unwrap_or(FEW_ATTEMPTS),
+            max_attempts.unwrap_or(FEW_ATTEMPTS),
         ),
         handlers,
         retention: config.settings.retention.processed,
@@ -144,18 +144,18 @@ fn demands_on<Db: InboxDatabase>(
 }
 
 /// What a source can do, by its broker's own settings if the broker answers.
-async fn ask_broker(source: &dyn Source, demands: &SourceChecks) -> BrokerInfo {
+async fn inspect_broker(source: &dyn Source, checks: &SourceChecks) -> BrokerInfo {
     // Reported already, and it may not know whom to ask.
     if !source.problems().is_empty() {
         return BrokerInfo::new(source.capabilities());
     }
-    let why = match tokio::time::timeout(LEARN_LIMIT, source.inspect(&demands.needs)).await {
-        Ok(Ok(learned)) => return learned,
+    let why = match tokio::time::timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
+        Ok(Ok(info)) => return info,
         Ok(Err(error)) => with_causes(&error),
-        Err(_) => format!("it did not answer within {LEARN_LIMIT:?}"),
+        Err(_) => format!("it did not answer within {INSPECT_TIMEOUT:?}"),
     };
     tracing::warn!(
-        source = %demands.source,
+        source = %checks.source,
         system = source.system(),
         error = %why,
         "the broker cannot be asked for its settings; they are checked when the source is opened"

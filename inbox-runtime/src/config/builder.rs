@@ -341,8 +341,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Lets as many messages share a transaction from the start as otherwise do when that has gone well for a while.
     #[cfg(feature = "testing")]
-    pub const fn share_at_once(mut self) -> Self {
-        self.config.share_at_once = true;
+    pub const fn skip_slow_start(mut self) -> Self {
+        self.config.skip_slow_start = true;
         self
     }
 

@@ -79,5 +79,5 @@ fn queue(broker: &MemoryBroker, name: &str, orders_by_key: bool) -> MemorySource
     let without_delays = Capabilities::new().counts_nacks(false);
     broker
         .queue(name)
-        .behave_as(without_delays.orders_by_key(orders_by_key))
+        .with_capabilities(without_delays.orders_by_key(orders_by_key))
 }

@@ -14,10 +14,10 @@ use crate::process::SharingLimits;
 use crate::settings::Settings;
 
 /// How many messages share a transaction by default.
-const SHARING: usize = 16;
+const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
 
 /// The largest default prefetch.
-const MOST_PREFETCHED: usize = 4096;
+const MAX_DEFAULT_PREFETCH: usize = 4096;
 
 pub(super) struct Config<Db: InboxDatabase> {
     pub(super) settings: Settings,
@@ -37,7 +37,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) consumer_concurrency: BTreeMap<String, usize>,
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
-    pub(super) share_at_once: bool,
+    pub(super) skip_slow_start: bool,
     pub(super) redelivery_windows: Vec<(String, Duration)>,
     pub(super) traces: Traces,
     pub(super) hook: FailPointHook,
@@ -70,7 +70,7 @@ impl<Db: InboxDatabase> Config<Db> {
             consumer_concurrency: BTreeMap::new(),
             prefetch: None,
             messages_per_transaction: None,
-            share_at_once: false,
+            skip_slow_start: false,
             redelivery_windows: Vec::new(),
             traces: Traces::default(),
             hook: FailPointHook::default(),
@@ -83,7 +83,7 @@ impl<Db: InboxDatabase> Config<Db> {
     }
 
     /// Whether it belongs to a service that only sends.
-    pub(super) fn is_relay_alone(&self) -> bool {
+    pub(super) fn is_relay_only(&self) -> bool {
         !self.publishers.is_empty() && self.handlers.is_empty() && self.sources.is_empty()
     }
 
@@ -121,17 +121,23 @@ impl<Db: InboxDatabase> Config<Db> {
             let per_worker = largest_group.saturating_mul(2);
             per_worker
                 .saturating_mul(self.concurrency())
-                .min(MOST_PREFETCHED.max(per_worker))
+                .min(MAX_DEFAULT_PREFETCH.max(per_worker))
         })
     }
 
     pub(super) fn sharing(&self) -> SharingLimits {
-        let unordered = if self.concurrency() == 1 { SHARING } else { 1 };
-        let ordered = self.messages_per_transaction.unwrap_or(SHARING);
+        let unordered = if self.concurrency() == 1 {
+            DEFAULT_MESSAGES_PER_TRANSACTION
+        } else {
+            1
+        };
+        let ordered = self
+            .messages_per_transaction
+            .unwrap_or(DEFAULT_MESSAGES_PER_TRANSACTION);
         SharingLimits {
             ordered,
             unordered: self.messages_per_transaction.unwrap_or(unordered),
-            at_first: if self.share_at_once { ordered } else { 1 },
+            at_first: if self.skip_slow_start { ordered } else { 1 },
         }
     }
 

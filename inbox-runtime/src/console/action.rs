@@ -204,7 +204,15 @@ impl Action {
                 .map(|()| total(1, "skipped"))?,
             Self::ReplayProcessed { filter, id, why } => {
                 let report = messages
-                    .replay(filter, ReplayRequest { id, by, why }, progress)
+                    .replay(
+                        filter,
+                        ReplayRequest {
+                            id,
+                            by,
+                            reason: why,
+                        },
+                        progress,
+                    )
                     .await?;
                 Outcome::new(report.queued, report.to_string())
             }

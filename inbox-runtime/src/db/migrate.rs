@@ -19,7 +19,7 @@ pub(super) type Files = [&'static str; MIGRATIONS.len()];
 pub enum MigrationError {
     /// A table or schema name cannot be used.
     #[error(transparent)]
-    Names(#[from] inbox_core::InvalidTableNames),
+    InvalidTableNames(#[from] inbox_core::InvalidTableNames),
     /// The database has no schemas.
     #[error("{database} has no schemas: remove `.schema({schema:?})`")]
     NoSchemas {

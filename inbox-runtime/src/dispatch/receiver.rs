@@ -23,7 +23,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(5);
 pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) source: Box<dyn Source>,
     pub(crate) route: Route<Db>,
-    pub(crate) demands: SourceChecks,
+    pub(crate) checks: SourceChecks,
     pub(crate) watch: Arc<SourceTracker>,
 }
 
@@ -72,16 +72,16 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             resumed.await;
         }
         let opening = async {
-            let learned = self.source.inspect(&self.demands.needs).await?;
-            self.demands.warn(&learned);
-            let problems = self.demands.unmet(&learned);
+            let info = self.source.inspect(&self.checks.limits).await?;
+            self.checks.warn(&info);
+            let problems = self.checks.unmet(&info);
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));
             }
             let assignment = self.source.open(dispatcher.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.watch.health.record_up();
-            Ok((assignment, Arc::new(self.route.with(learned.capabilities))))
+            Ok((assignment, Arc::new(self.route.with(info.capabilities))))
         };
         let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))

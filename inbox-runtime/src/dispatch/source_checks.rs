@@ -15,7 +15,7 @@ const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug, Clone)]
 pub(crate) struct SourceChecks {
     pub(crate) source: String,
-    pub(crate) needs: ConsumerLimits,
+    pub(crate) limits: ConsumerLimits,
     /// The handlers that listen to it.
     pub(crate) handlers: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
@@ -37,24 +37,24 @@ pub(crate) struct Storable {
 
 impl SourceChecks {
     /// Logs the warnings that the last check did not have.
-    pub(crate) fn warn(&mut self, learned: &BrokerInfo) {
-        for warning in &learned.warnings {
+    pub(crate) fn warn(&mut self, info: &BrokerInfo) {
+        for warning in &info.warnings {
             if !self.warned.contains(warning) {
                 tracing::warn!(source = %self.source, "{warning}");
             }
         }
-        self.warned.clone_from(&learned.warnings);
+        self.warned.clone_from(&info.warnings);
     }
 
     /// What is wrong with a source that is as its broker says.
-    pub(crate) fn unmet(&self, learned: &BrokerInfo) -> Vec<String> {
-        let of_broker = learned.problems.iter();
+    pub(crate) fn unmet(&self, info: &BrokerInfo) -> Vec<String> {
+        let of_broker = info.problems.iter();
         let mut problems: Vec<_> = of_broker
             .map(|problem| format!("source `{}`: {problem}", self.source))
             .collect();
-        problems.extend(self.settling(&learned.capabilities));
-        problems.extend(self.remembering(&learned.capabilities));
-        problems.extend(self.storing(&learned.capabilities));
+        problems.extend(self.settling(&info.capabilities));
+        problems.extend(self.remembering(&info.capabilities));
+        problems.extend(self.storing(&info.capabilities));
         problems
     }
 
@@ -137,10 +137,10 @@ mod tests {
 
     use super::*;
 
-    fn demands(retention: Duration) -> SourceChecks {
+    fn checks(retention: Duration) -> SourceChecks {
         SourceChecks {
             source: "orders".to_owned(),
-            needs: ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5),
+            limits: ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5),
             handlers: vec![HandlerSpec::new("billing", "app::handler")],
             retention,
             redelivery_window: None,
@@ -155,10 +155,10 @@ mod tests {
         let found = |retention: Duration, window: Option<Duration>| {
             let mut capabilities = Capabilities::new().redelivery_setting("max_age");
             capabilities.redelivery_window = window;
-            let of_broker = demands(retention).unmet(&BrokerInfo::new(capabilities));
+            let of_broker = checks(retention).unmet(&BrokerInfo::new(capabilities));
             let stated = SourceChecks {
                 redelivery_window: window,
-                ..demands(retention)
+                ..checks(retention)
             };
             let stated = stated.unmet(&BrokerInfo::new(Capabilities::new()));
             assert_eq!(of_broker.len(), stated.len());
@@ -200,7 +200,7 @@ mod tests {
             .settle_setting("ack_wait");
         let of = |timeout| SourceChecks {
             handlers: vec![HandlerSpec::new("billing", "app::handler").timeout(timeout)],
-            ..demands(Duration::MAX)
+            ..checks(Duration::MAX)
         };
         let found = of(window * 2).unmet(&BrokerInfo::new(capabilities.clone()));
         assert_eq!(found.len(), 1, "{found:?}");
@@ -217,9 +217,9 @@ mod tests {
 
     #[test]
     fn what_the_broker_finds_is_reported_with_the_sources_name() {
-        let learned = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
+        let info = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
         assert_eq!(
-            demands(Duration::MAX).unmet(&learned),
+            checks(Duration::MAX).unmet(&info),
             ["source `orders`: no ack policy"]
         );
     }

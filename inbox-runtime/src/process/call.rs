@@ -84,7 +84,7 @@ fn classify<Db: InboxDatabase>(
     messages: usize,
 ) -> Unhandled {
     Unhandled::Failed(match error {
-        CallError::DecodeSome(positions)
+        CallError::DecodeBatch(positions)
             if messages > 1 && positions.iter().any(|at| *at < messages) =>
         {
             return Unhandled::SomeUndecodable(positions);

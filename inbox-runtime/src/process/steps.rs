@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 answer,
                 payload_hash,
             } => {
-                if self.payload_hash().contradicts(payload_hash.as_deref()) {
+                if self.payload_hash().differs_from(payload_hash.as_deref()) {
                     self.on_other_payload()?;
                 }
                 Ok(Some(answer))

@@ -10,7 +10,7 @@ use inbox_core::OnDeadLetter;
 /// |---|---|
 /// | [`Invalid`](crate::brokers::PublishError::Invalid) | is set aside at once |
 /// | [`Unroutable`](crate::brokers::PublishError::Unroutable) | is tried again, and set aside after [`unroutable_for`](Self::unroutable_for) |
-/// | [`Refused`](crate::brokers::PublishError::Refused), [`Failed`](crate::brokers::PublishError::Failed) | is tried again for as long as it takes |
+/// | [`Rejected`](crate::brokers::PublishError::Rejected), [`Failed`](crate::brokers::PublishError::Failed) | is tried again for as long as it takes |
 ///
 /// Attempts are 0.2 s apart at first, and 10 s in the end. Messages of other keys go on meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,7 @@ pub struct RetryPolicy {
     pub(crate) first: Duration,
     pub(crate) max_delay: Duration,
     pub(crate) max_delay_in_memory: Duration,
-    pub(crate) transient_runs: u32,
+    pub(crate) max_conflict_runs: u32,
 }
 
 impl Default for RetryPolicy {
@@ -25,7 +25,7 @@ impl Default for RetryPolicy {
             first: Duration::from_secs(1),
             max_delay: Duration::from_secs(5 * 60),
             max_delay_in_memory: Duration::from_secs(1),
-            transient_runs: 5,
+            max_conflict_runs: 5,
         }
     }
 }
@@ -61,8 +61,8 @@ impl RetryPolicy {
     /// How often a handler is run in quick succession when it meets conflicts: a serialization failure, a deadlock, a
     /// busy database (default 5, at least 1). Then its message waits at least the first delay. No attempt is counted.
     #[must_use]
-    pub const fn transient_runs(mut self, runs: u32) -> Self {
-        self.transient_runs = runs;
+    pub const fn max_conflict_runs(mut self, runs: u32) -> Self {
+        self.max_conflict_runs = runs;
         self
     }
 
@@ -81,9 +81,9 @@ impl RetryPolicy {
                 self.max_delay
             ));
         }
-        if self.transient_runs == 0 {
+        if self.max_conflict_runs == 0 {
             problems.push(
-                "transient_runs(0): a handler is run at least once; give 1 or more".to_owned(),
+                "max_conflict_runs(0): a handler is run at least once; give 1 or more".to_owned(),
             );
         }
         problems
@@ -134,7 +134,7 @@ mod tests {
     fn what_a_handler_does_not_say_is_the_builders() {
         let policy = RetryPolicy::default()
             .first_delay(Duration::from_secs(2))
-            .transient_runs(7);
+            .max_conflict_runs(7);
         assert_eq!(policy.of_handler(RetryDelays::new()), policy);
         let own = policy.of_handler(RetryDelays::new().first(Duration::from_millis(200)));
         assert_eq!(own, policy.first_delay(Duration::from_millis(200)));

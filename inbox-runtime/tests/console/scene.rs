@@ -107,7 +107,9 @@ impl<Db: Served> Scene<Db> {
             // Without delays of its own, so that what waits does so in the database.
             .source(
                 "orders",
-                broker.queue("orders").behave_as(Capabilities::new()),
+                broker
+                    .queue("orders")
+                    .with_capabilities(Capabilities::new()),
             )
             .source("bills", broker.queue("bills"))
             .register(charge)

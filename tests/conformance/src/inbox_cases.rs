@@ -139,7 +139,7 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
     }
     let stopped = stopping.await??;
     let done = if is_graceful { 2 } else { 1 };
-    ensure_eq!(stopped.cut_off, 2 - done, "handlers that were cut off");
+    ensure_eq!(stopped.aborted, 2 - done, "handlers that were cut off");
     ensure_eq!(
         app.ledger.rows().await?,
         i64::try_from(done)?,

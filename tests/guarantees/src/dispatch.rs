@@ -110,7 +110,7 @@ impl<Db: InboxDatabase> Serve<Db> for InboxBuilder<Db> {
             Dispatch::Shared => self
                 .register(handler)
                 .messages_per_transaction(SHARING)
-                .share_at_once(),
+                .skip_slow_start(),
             Dispatch::Batch => self.register(InBatches(handler)),
             Dispatch::Flush if commits_asynchronously::<Db>() => {
                 self.register(handler).ack_after_flush()
@@ -145,7 +145,7 @@ impl<H: Handler> Handler for InBatches<H> {
             for (position, one) in incoming.iter().enumerate() {
                 match self.0.call(slice::from_ref(one), tx).await {
                     Err(CallError::Decode(_)) if incoming.len() > 1 => {
-                        return Err(CallError::DecodeSome(vec![position]));
+                        return Err(CallError::DecodeBatch(vec![position]));
                     }
                     answer => _ = answer?,
                 }

@@ -268,7 +268,7 @@ on_each_database! {
                 .register(posting::handler())
                 .register(peril::handler())
                 .messages_per_transaction(8)
-                .share_at_once()
+                .skip_slow_start()
                 .prefetch(24)
                 .retention(Retention::default().purge(PurgePolicy::default().interval(Duration::from_secs(1))))
                 .build()

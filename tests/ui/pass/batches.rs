@@ -114,7 +114,7 @@ async fn a_batch_is_decoded_in_order_and_has_ids() {
     assert!(matches!(swapped, Err(CallError::Handler(_))), "{swapped:?}");
     let mixed = deliver_all(post::handler(), &[ORDER, "{}", LARGER, "no JSON"], &state).await;
     assert!(
-        matches!(&mixed, Err(CallError::DecodeSome(undecodable)) if *undecodable == [1, 3]),
+        matches!(&mixed, Err(CallError::DecodeBatch(undecodable)) if *undecodable == [1, 3]),
         "{mixed:?}"
     );
 }

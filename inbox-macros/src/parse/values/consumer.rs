@@ -6,7 +6,7 @@ use crate::parse::options::AttrOption;
 use syn::{Expr, LitStr};
 
 /// The width of the column.
-const LONGEST: usize = 128;
+const MAX_CHARS: usize = 128;
 
 pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding> {
     let unquoted = literal::last_name(value)
@@ -35,12 +35,12 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding>
             "use ASCII letters, digits, `_`, `-`, `.`, for example `\"{}\"`",
             allowed(&name)
         ))
-    } else if name.len() > LONGEST {
+    } else if name.len() > MAX_CHARS {
         let length = name.len();
         Finding::new(
             &text,
             format!(
-                "the consumer name has {length} characters, at most {LONGEST} fit the inbox table"
+                "the consumer name has {length} characters, at most {MAX_CHARS} fit the inbox table"
             ),
         )
         .help("shorten it")

@@ -7,26 +7,26 @@ use syn::{Expr, Lit};
 
 /// Which numbers there are, and what is said about the others.
 pub(crate) struct Limits {
-    most: u32,
+    max: u32,
     /// What one is for.
     one: &'static str,
 }
 
 /// How many runs may fail.
 pub(crate) const ATTEMPTS: Limits = Limits {
-    most: 1000,
+    max: 1000,
     one: "to give up after the first failure",
 };
 
 /// How many messages one call takes.
 pub(crate) const MESSAGES: Limits = Limits {
-    most: 10_000,
+    max: 10_000,
     one: "for one message at a time",
 };
 
 pub(crate) fn read(option: &AttrOption, value: &Expr, limits: &Limits) -> Result<u32, Finding> {
     let name = option.name;
-    let Limits { most, one } = limits;
+    let Limits { max, one } = limits;
     let number = match literal::literal(value) {
         Some(Lit::Int(number)) if number.suffix().is_empty() => number,
         Some(Lit::Int(number)) => {
@@ -54,14 +54,14 @@ pub(crate) fn read(option: &AttrOption, value: &Expr, limits: &Limits) -> Result
             Finding::new(number, format!("`{name} = 0` would never run the handler"))
                 .help(format!("write `{name} = 1` {one}")),
         ),
-        Ok(count) if count <= *most => Ok(count),
+        Ok(count) if count <= *max => Ok(count),
         _ => Err(Finding::new(
             number,
             format!(
-                "`{name}` is at most {most}, found {}",
+                "`{name}` is at most {max}, found {}",
                 number.base10_digits()
             ),
         )
-        .help(format!("write `{name} = {most}`"))),
+        .help(format!("write `{name} = {max}`"))),
     }
 }

@@ -202,11 +202,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
     match entry.reason.parse::<DeadLetterReason>() {
         // After a forced replay, the claim exists only if that replay was processed.
-        Ok(reason) if reason.leaves_claim() && entry.is_open() && force == Force::No => {
+        Ok(reason) if reason.keeps_claim() && entry.is_open() && force == Force::No => {
             Err(AdminError::NeedsForce {
                 id: entry.id,
                 reason,
-                why: if reason == DeadLetterReason::HandlerCommitted {
+                explanation: if reason == DeadLetterReason::HandlerCommitted {
                     "its handler committed by itself, so some or all of its effect may already exist"
                 } else {
                     "a message with the same id and a different payload was processed"

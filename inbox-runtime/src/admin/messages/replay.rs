@@ -56,7 +56,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// let filter = Filter::new().consumer("billing").since(deployed_at);
     /// println!("{}", inbox.dry_run(&filter, |_| {}).await?); // 300 of 300 would succeed
     ///
-    /// let request = ReplayRequest { id: "ticket-4711", by: "ada", why: "the VAT was wrong" };
+    /// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
     /// inbox.admin().messages().replay(&filter, request, |progress| println!("{progress}")).await?;
     /// # Ok(()) }
     /// ```
@@ -69,7 +69,11 @@ impl<Db: InboxDatabase> Messages<Db> {
         check_filter(filter, "replaying processed messages", &[STORED])?;
         check_text("replay id", request.id, MAX_NAME_BYTES)?;
         check_name(request.by)?;
-        check_text("reason for a replay", request.why, FailureText::MAX_BYTES)?;
+        check_text(
+            "reason for a replay",
+            request.reason,
+            FailureText::MAX_BYTES,
+        )?;
         let reading = self
             .admin
             .read_messages(|rows, _| Box::pin(rows.replay_record(request.id)));
@@ -105,8 +109,8 @@ impl<Db: InboxDatabase> Messages<Db> {
         let (mut queued, mut outdated) = (0, None);
         loop {
             if let Some(record) = record.take_if(|record| record.finished_at.is_some()) {
-                let ReplayRequest { id, by, why } = request;
-                tracing::info!(replay = id, by, why, queued, "a replay has finished");
+                let ReplayRequest { id, by, reason } = request;
+                tracing::info!(replay = id, by, reason, queued, "a replay has finished");
                 return Ok(ReplayReport { queued, record });
             }
             // Read before the transaction, so that no lock is held during the search.

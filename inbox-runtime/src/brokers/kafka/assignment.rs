@@ -29,7 +29,7 @@ pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
     std::thread::Builder::new()
         .name("inbox-kafka".to_owned())
         .spawn(run)
-        .map_err(|error| SourceError::caused("no thread for the Kafka consumer", error))?;
+        .map_err(|error| SourceError::with_source("no thread for the Kafka consumer", error))?;
     let session = subscribed
         .await
         .map_err(|_| SourceError::new("the thread of the Kafka consumer ended"))??;

@@ -44,8 +44,9 @@ struct Revocation {
 impl Poller {
     pub(super) fn new(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
         let member = Member::subscribe(options, shared)?;
-        let committer = Committer::start(&member)
-            .map_err(|error| SourceError::caused("no thread for the commits to Kafka", error))?;
+        let committer = Committer::start(&member).map_err(|error| {
+            SourceError::with_source("no thread for the commits to Kafka", error)
+        })?;
         Ok(Self {
             member,
             fetcher: Fetcher::default(),

@@ -152,7 +152,7 @@ impl KafkaPublisher {
                 | Code::InvalidRecord),
             ) => Unpublished::Invalid(code.to_string()),
             Some(code @ (Code::TopicAuthorizationFailed | Code::PolicyViolation)) => {
-                Unpublished::Refused(code.to_string())
+                Unpublished::Rejected(code.to_string())
             }
             _ => {
                 producer.is_stale.store(true, Ordering::Relaxed);

@@ -55,7 +55,12 @@ pub(super) async fn describe(
     };
     tokio::task::spawn_blocking(describing)
         .await
-        .unwrap_or_else(|error| Err(SourceError::caused("the brokers were not asked", error)))
+        .unwrap_or_else(|error| {
+            Err(SourceError::with_source(
+                "the brokers were not asked",
+                error,
+            ))
+        })
 }
 
 impl Topics {

@@ -100,10 +100,10 @@ impl Settle for Session {
             answers.push(match entry.effect {
                 Effect::Done | Effect::AckLost | Effect::Dropped => Ok(()),
                 Effect::Gone => Err(SettleError::Gone),
-                Effect::Twice => Err(SettleError::Failed(
+                Effect::AlreadySettled => Err(SettleError::Failed(
                     "the delivery was settled before".into(),
                 )),
-                Effect::Foreign => Err(SettleError::Failed(
+                Effect::UnknownToken => Err(SettleError::Failed(
                     "the token is not of this assignment".into(),
                 )),
             });

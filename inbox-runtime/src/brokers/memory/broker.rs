@@ -38,7 +38,7 @@ use crate::brokers::common::{Unpublished, lock};
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let broker = MemoryBroker::new();
 /// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
-/// broker.lose_ack("orders", "order-1", 1, LostAck::Silently);
+/// broker.lose_ack("orders", "order-1", 1, LostAck::Silent);
 ///
 /// let mut assignment = broker.queue("orders").open(NonZeroUsize::MIN).await?;
 /// for redelivered in [false, true] {

@@ -37,7 +37,7 @@ pub enum Effect {
     /// The nack used up the limit of deliveries; the message was dropped.
     Dropped,
     /// The delivery was settled before: a bug in the caller.
-    Twice,
+    AlreadySettled,
     /// This assignment never issued the token: a bug in the caller.
-    Foreign,
+    UnknownToken,
 }

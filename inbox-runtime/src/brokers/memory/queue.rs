@@ -65,7 +65,7 @@ pub(super) struct LostAckRule {
 #[non_exhaustive]
 pub enum LostAck {
     /// The settle succeeds, but the message is redelivered.
-    Silently,
+    Silent,
     /// The settle is answered `SettleError::Gone`, and the message comes again.
     Gone,
     /// The connection breaks: the settle is answered `SettleError::Gone`, the assignment is lost, and
@@ -303,7 +303,7 @@ impl Queue {
         // Half of the number is the assignment's, so a token cannot settle anything of another one.
         let delivery = number as u32;
         if number != token_number(id, delivery) || delivery == 0 || delivery > subscription.issued {
-            entry.effect = Effect::Foreign;
+            entry.effect = Effect::UnknownToken;
             return;
         }
         let Some(Outstanding { mut message, .. }) = subscription.outstanding.remove(&delivery)
@@ -311,7 +311,7 @@ impl Queue {
             entry.effect = if subscription.void.remove(&delivery) {
                 Effect::Gone
             } else {
-                Effect::Twice
+                Effect::AlreadySettled
             };
             return;
         };
@@ -330,7 +330,7 @@ impl Queue {
             },
             // An ack; `Disposition` is non-exhaustive.
             _ => match self.lost_ack(&message) {
-                Some(LostAck::Silently) => {
+                Some(LostAck::Silent) => {
                     self.requeue(vec![message]);
                     Effect::AckLost
                 }

@@ -51,14 +51,14 @@ impl MemorySource {
     /// that is over. A [`redelivery_window`](Capabilities::redelivery_window) is what the inbox has to remember;
     /// this broker repeats nothing by it.
     #[must_use]
-    pub fn behave_as(mut self, capabilities: Capabilities) -> Self {
+    pub fn with_capabilities(mut self, capabilities: Capabilities) -> Self {
         self.capabilities = capabilities;
         self
     }
 
     /// Behaves like a broker that does not say how often it delivered a message.
     #[must_use]
-    pub const fn uncounted(mut self) -> Self {
+    pub const fn without_delivery_count(mut self) -> Self {
         self.counts_deliveries = false;
         self
     }

@@ -86,7 +86,7 @@ impl JetStreamPublisher {
             Err(refused) if refused.is_too_large() => {
                 Err(Unpublished::Invalid(refused.to_string()))
             }
-            Err(refused) => Err(Unpublished::Refused(refused.to_string())),
+            Err(refused) => Err(Unpublished::Rejected(refused.to_string())),
         }
     }
 }

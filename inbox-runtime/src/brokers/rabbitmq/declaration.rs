@@ -62,7 +62,7 @@ pub enum Argument {
     /// A text, such as the name of an exchange.
     Text(String),
     /// A switch.
-    Switch(bool),
+    Bool(bool),
 }
 
 impl From<i64> for Argument {
@@ -96,8 +96,8 @@ impl From<String> for Argument {
 }
 
 impl From<bool> for Argument {
-    fn from(switch: bool) -> Self {
-        Self::Switch(switch)
+    fn from(value: bool) -> Self {
+        Self::Bool(value)
     }
 }
 
@@ -367,7 +367,7 @@ pub(super) fn table(arguments: &Arguments) -> Result<FieldTable, SourceError> {
         let value = match value {
             Argument::Number(number) => AMQPValue::LongLongInt(*number),
             Argument::Text(text) => AMQPValue::LongString(text.as_str().into()),
-            Argument::Switch(switch) => AMQPValue::Boolean(*switch),
+            Argument::Bool(value) => AMQPValue::Boolean(*value),
         };
         table.insert(short(name).map_err(SourceError::new)?, value);
     }

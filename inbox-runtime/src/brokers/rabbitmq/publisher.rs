@@ -153,7 +153,7 @@ impl RabbitMqPublisher {
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
             Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
-            Confirmation::Nack(_) => Err(Unpublished::Refused(
+            Confirmation::Nack(_) => Err(Unpublished::Rejected(
                 "a queue is full or not available".to_owned(),
             )),
             Confirmation::NotRequested => Err("the channel does not confirm".into()),
@@ -215,7 +215,7 @@ fn classify(error: lapin::Error) -> Unpublished {
         // The exchange does not exist.
         Unpublished::Unroutable
     } else if is(AMQPSoftError::ACCESSREFUSED) {
-        Unpublished::Refused(reason(&error))
+        Unpublished::Rejected(reason(&error))
     } else if is(AMQPSoftError::PRECONDITIONFAILED) {
         // Its size, or a header that means something to the server.
         Unpublished::Invalid(reason(&error))

@@ -267,7 +267,7 @@ impl RabbitMqSource {
         });
         let consumer = consuming
             .await
-            .map_err(|error| SourceError::caused("the subscription was cut off", error))?
+            .map_err(|error| SourceError::with_source("the subscription was cut off", error))?
             .map_err(|error| failed("no subscription", &error))?;
         Ok(assignment::new(
             self.queue.clone(),

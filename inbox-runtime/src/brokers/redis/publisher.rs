@@ -128,7 +128,7 @@ fn classify(error: RedisError) -> Unpublished {
     match error.code() {
         // The key holds something else than a stream.
         Some("WRONGTYPE") => Unpublished::Unroutable,
-        Some("NOPERM" | "OOM") => Unpublished::Refused(error.to_string()),
+        Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
         _ => error.into(),
     }
 }

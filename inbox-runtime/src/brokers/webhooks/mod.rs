@@ -16,7 +16,7 @@ mod source;
 mod tests;
 
 pub use client::{CALLER, PATH};
-pub use scheme::{BadSignature, Scheme};
+pub use scheme::{Scheme, SignatureError};
 pub use senders::{GitHub, HmacHeader, Shopify, StandardWebhooks, Stripe};
 pub use server::serve;
 pub use source::Webhook;

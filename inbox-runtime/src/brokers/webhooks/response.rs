@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use inbox_core::{Disposition, Peer, Reply, UnreadablePayload};
 
-use super::scheme::BadSignature;
+use super::scheme::SignatureError;
 
 /// Why a request was not taken, sent as `application/problem+json` (RFC 9457).
 pub(super) struct Rejection {
@@ -41,8 +41,8 @@ impl Rejection {
     }
 }
 
-impl From<BadSignature> for Rejection {
-    fn from(why: BadSignature) -> Self {
+impl From<SignatureError> for Rejection {
+    fn from(why: SignatureError) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, why.to_string())
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>
     let refusal = match reply {
         Some(Reply::Invalid(why)) => Rejection::invalid(why),
         Some(Reply::Rejected) => Rejection::invalid("the request was rejected"),
-        Some(Reply::OtherPayload) => Rejection::new(
+        Some(Reply::PayloadMismatch) => Rejection::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "this `Idempotency-Key` was used with another body",
         ),

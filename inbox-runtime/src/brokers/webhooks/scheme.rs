@@ -13,8 +13,8 @@ pub trait Scheme: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`BadSignature`] is answered with 401.
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature>;
+    /// [`SignatureError`] is answered with 401.
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError>;
 
     /// Whether the sender signs a body before it compresses it. Then it is inflated first, and verified and stored in
     /// that form. By default the bytes are verified and stored as they came.
@@ -46,7 +46,7 @@ pub trait Scheme: Send + Sync + 'static {
 /// Why a request is not taken for the sender's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BadSignature {
+pub enum SignatureError {
     /// The signature, or something that it covers, is missing or cannot be read.
     #[error("a header of the signature is missing or malformed")]
     Malformed,
@@ -59,14 +59,14 @@ pub enum BadSignature {
     #[error(
         "the time of the signature is outside the tolerance: the request is old, or a clock is wrong"
     )]
-    Untimely,
+    Expired,
 }
 
 /// Takes every request.
 pub(super) struct Unverified;
 
 impl Scheme for Unverified {
-    fn verify(&self, _: &Parts, _: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, _: &Parts, _: &[u8]) -> Result<(), SignatureError> {
         Ok(())
     }
 }

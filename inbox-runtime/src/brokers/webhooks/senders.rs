@@ -11,7 +11,7 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use inbox_core::{Envelope, IdSource};
 use sha2::Sha256;
 
-use super::scheme::{BadSignature, Scheme, copy_headers, header};
+use super::scheme::{Scheme, SignatureError, copy_headers, header};
 
 /// That of the senders' own libraries.
 const TOLERANCE: Duration = Duration::from_mins(5);
@@ -71,14 +71,14 @@ impl StandardWebhooks {
 }
 
 impl Scheme for StandardWebhooks {
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
         // In the order of `id_sources`, so that the id that is claimed is the one that was signed.
         let names = Self::HEADERS
             .iter()
             .find(|[id, ..]| request.headers.contains_key(*id));
         let values = names.map(|names| names.map(|name| header(request, name)));
         let Some([Some(id), Some(time), Some(signatures)]) = values else {
-            return Err(BadSignature::Malformed);
+            return Err(SignatureError::Malformed);
         };
         let signatures = signatures
             .split(' ')
@@ -133,13 +133,13 @@ impl Stripe {
 }
 
 impl Scheme for Stripe {
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
         let list = header(request, "stripe-signature").unwrap_or_default();
         let values = |key| {
             list.split(',')
                 .filter_map(move |item| item.strip_prefix(key))
         };
-        let time = values("t=").next().ok_or(BadSignature::Malformed)?;
+        let time = values("t=").next().ok_or(SignatureError::Malformed)?;
         let signatures = values("v1=").filter_map(|one| hex::decode(one).ok());
         self.secrets
             .verify(&[time.as_bytes(), b".", body], signatures)?;
@@ -185,7 +185,7 @@ impl GitHub {
 }
 
 impl Scheme for GitHub {
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
         self.secrets
             .verify(&[body], signature_in(request, "x-hub-signature-256"))
     }
@@ -229,7 +229,7 @@ impl Shopify {
 }
 
 impl Scheme for Shopify {
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
         self.secrets
             .verify(&[body], signature_in(request, "x-shopify-hmac-sha256"))
     }
@@ -286,14 +286,14 @@ impl HmacHeader {
 
     /// For a sender that [signs first and compresses then](Scheme::signs_inflated).
     #[must_use]
-    pub const fn of_inflated_body(mut self) -> Self {
+    pub const fn signed_before_compression(mut self) -> Self {
         self.signs_inflated = true;
         self
     }
 }
 
 impl Scheme for HmacHeader {
-    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), BadSignature> {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
         self.secrets
             .verify(&[body], signature_in(request, &self.name))
     }
@@ -355,10 +355,10 @@ impl Secrets {
         &self,
         signed: &[&[u8]],
         signatures: impl IntoIterator<Item = Vec<u8>>,
-    ) -> Result<(), BadSignature> {
+    ) -> Result<(), SignatureError> {
         let signatures = Vec::from_iter(signatures);
         if signatures.is_empty() {
-            return Err(BadSignature::Malformed);
+            return Err(SignatureError::Malformed);
         }
         let matches = self.keys.iter().flatten().any(|key| {
             let mac = signed.iter().fold(key.clone(), Hmac::chain_update);
@@ -367,7 +367,7 @@ impl Secrets {
                 .iter()
                 .any(|one| mac.clone().verify_slice(one).is_ok())
         });
-        matches.then_some(()).ok_or(BadSignature::Mismatch)
+        matches.then_some(()).ok_or(SignatureError::Mismatch)
     }
 }
 
@@ -382,11 +382,11 @@ struct Tolerance(Duration);
 
 impl Tolerance {
     /// `time` is in seconds since 1970.
-    fn check(self, time: &str) -> Result<(), BadSignature> {
-        let time = time.parse().map_err(|_| BadSignature::Malformed)?;
+    fn check(self, time: &str) -> Result<(), SignatureError> {
+        let time = time.parse().map_err(|_| SignatureError::Malformed)?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let is_timely = now.as_secs().abs_diff(time) <= self.0.as_secs();
-        is_timely.then_some(()).ok_or(BadSignature::Untimely)
+        is_timely.then_some(()).ok_or(SignatureError::Expired)
     }
 
     fn problem(self) -> Option<String> {

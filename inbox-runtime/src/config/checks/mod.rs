@@ -1,8 +1,8 @@
 //! What is wrong with a configuration, as far as no server has to be asked. One sentence each, with the remedy.
 
-mod answers;
 mod handlers;
 mod limits;
+mod responses;
 mod sources;
 
 use inbox_core::HandlerSpec;
@@ -33,7 +33,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         missing(config),
         handlers::handlers(&specs, &names, Db::ISOLATION_LEVELS, Db::NAME),
         state(config),
-        answers::problems(config),
+        responses::problems(config),
         unknown_sources(config, &names),
         limits::retention(settings.retention.processed),
         settings
@@ -53,7 +53,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
         ),
         limits::connections(
             Db::pool_size(&config.pool),
-            if config.is_relay_alone() {
+            if config.is_relay_only() {
                 0
             } else {
                 concurrency
@@ -72,7 +72,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
 
 fn missing<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let mut problems = Vec::new();
-    if config.is_relay_alone() {
+    if config.is_relay_only() {
         return problems;
     }
     if config.handlers.is_empty() {

@@ -173,7 +173,7 @@ async fn dead_letter<Db: InboxDatabase>(
     let content = html! {
         div.heading {
             h1 { (title) }
-            @if entry.is_open() && reason.is_some_and(DeadLetterReason::leaves_claim) {
+            @if entry.is_open() && reason.is_some_and(DeadLetterReason::keeps_claim) {
                 (button(request, "Replay by force…", "force-replay", Some(id)))
             } @else if entry.is_open() {
                 (button(request, "Replay", "replay", Some(id)))

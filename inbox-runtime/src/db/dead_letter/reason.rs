@@ -65,7 +65,7 @@ impl DeadLetterReason {
     /// Whether an entry with this reason keeps its claim. Later copies are then duplicates, and are not
     /// blocked by the entry.
     #[must_use]
-    pub const fn leaves_claim(self) -> bool {
+    pub const fn keeps_claim(self) -> bool {
         matches!(self, Self::HandlerCommitted | Self::Collision)
     }
 }

@@ -138,7 +138,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             let WaitingMessage { key, envelope, .. } = received.message;
             let by_claim = claims.get(key.message_id).map(|hash| Known {
                 is_dead: false,
-                has_other_payload: PayloadHash::of(&envelope.payload).contradicts(hash.as_deref()),
+                has_other_payload: PayloadHash::of(&envelope.payload).differs_from(hash.as_deref()),
             });
             by_claim.or(rows.get(key.message_id).map(|copies| Known {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),

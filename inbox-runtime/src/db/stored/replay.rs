@@ -21,7 +21,7 @@ pub struct ReplayRequest<'a> {
     /// Who does it; at most 255 bytes.
     pub by: &'a str,
     /// Why; at most 4,000 bytes.
-    pub why: &'a str,
+    pub reason: &'a str,
 }
 
 /// The progress of a replay of stored messages, from its row in `inbox_audit`.
@@ -33,7 +33,7 @@ pub struct ReplayRecord {
     /// Who began it.
     pub by: String,
     /// Why.
-    pub why: String,
+    pub reason: String,
     /// The conditions of its filter as JSON. Times are microseconds since 1970.
     pub filter: String,
     /// How many messages it has queued.
@@ -71,7 +71,7 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
         Ok(Some(ReplayRecord {
             id: id.to_owned(),
             by: row.text(0)?,
-            why: row.text(1)?,
+            reason: row.text(1)?,
             filter: row.text(2)?,
             messages: row.integer(3)?,
             last_row: row.integer(4)?,
@@ -98,14 +98,14 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
             "INSERT INTO {audit} ({key}, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
              VALUES ($1, $2, $3, $4, $5, $6, 0, 0, {now}) {or_lock}"
         );
-        let ReplayRequest { id, by, why } = request;
+        let ReplayRequest { id, by, reason } = request;
         let action = FailureText::new(format!(
-            "replay {id:?} of processed messages, because {why} ({filter})"
+            "replay {id:?} of processed messages, because {reason} ({filter})"
         ));
         self.of_replay(id, upsert)
             .text(by)
             .text(action.as_str())
-            .text(why)
+            .text(reason)
             .text(filter.replay_key().as_str())
             .execute(self.conn)
             .await?;

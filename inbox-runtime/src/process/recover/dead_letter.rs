@@ -218,7 +218,7 @@ fn letter<'a>(
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
     let mut letter = letter_of(&member.message, Some(member.id.as_str()), reason, text);
-    if !reason.leaves_claim() {
+    if !reason.keeps_claim() {
         letter.attempts = member.earlier().all();
     }
     letter

@@ -70,7 +70,7 @@ async fn apply_policy<Db: InboxDatabase>(
     let action = decide(Facts {
         kind: failure.kind,
         cause: failure.cause,
-        has_conflict_runs_left: message.history.conflicts + 1 < handler.retry.transient_runs,
+        has_conflict_runs_left: message.history.conflicts + 1 < handler.retry.max_conflict_runs,
         uncounted_try: message.uncounted_try(),
         is_request: message.is_request,
         is_probe: message.is_probe,

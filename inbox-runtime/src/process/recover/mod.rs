@@ -35,7 +35,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
         Abort::Collision if message.is_request => {
             message.counters.count(Event::Collision);
-            Err(message.refuse(Reply::OtherPayload))
+            Err(message.refuse(Reply::PayloadMismatch))
         }
         Abort::Collision => dead_letter::collision(conn, member).await,
         Abort::Blocked(why, session) if message.is_request => {

@@ -55,7 +55,7 @@ pub(super) fn decide(facts: Facts) -> Action {
     };
     let is_new = facts.uncounted_try < LASTING;
     let retry_after = match facts.kind {
-        FailureKind::Handler(delay) => delay.map(|delay| delay.min(HandlerError::LONGEST_DELAY)),
+        FailureKind::Handler(delay) => delay.map(|delay| delay.min(HandlerError::MAX_DELAY)),
         _ => None,
     };
     match (facts.cause, facts.kind) {
@@ -103,7 +103,7 @@ mod tests {
             (first(error, Some(Statement)),             count(None, true)),
             (first(Bug, None),                          count(None, true)),
             (first(Handler(minute), Some(Statement)),   count(minute, false)),
-            (first(Handler(Some(Duration::MAX)), None), count(Some(HandlerError::LONGEST_DELAY), false)),
+            (first(Handler(Some(Duration::MAX)), None), count(Some(HandlerError::MAX_DELAY), false)),
             (first(Rejected, Some(Statement)),          Reject),
 
             (first(Rejected, Some(Transient)),          Retry(Fault::Conflict)),

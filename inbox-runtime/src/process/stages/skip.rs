@@ -92,7 +92,8 @@ fn compare<Db: InboxDatabase>(
         };
         let meters = &group.handler.counters.meters;
         meters.note_duplicate(age, cx.settings.retention.processed);
-        if !PayloadHash::of(&member.message.envelope.payload).contradicts(payload_hash.as_deref()) {
+        if !PayloadHash::of(&member.message.envelope.payload).differs_from(payload_hash.as_deref())
+        {
             continue;
         }
         if !cx.settings.dead_letter_collisions && !member.message.is_request {

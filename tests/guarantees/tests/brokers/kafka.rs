@@ -248,7 +248,7 @@ async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again(
     })
     .await;
     let stopped = running.stop().await;
-    assert_eq!(stopped.cut_off, 1);
+    assert_eq!(stopped.aborted, 1);
     assert_eq!(topic.committed().await, [1]);
     assert_eq!(topic.members().await, Some(0), "the group is left");
 

@@ -374,7 +374,7 @@ on_each_database! {
         let stopped = stopping.await.unwrap();
         let finished = record.acks().len();
         assert!((workers..=most).contains(&finished), "{finished}");
-        assert_eq!((stopped.handed_back, stopped.cut_off), (all - finished, 0));
+        assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
         assert_eq!(sandbox.ledger_total().await, i64::try_from(finished).unwrap());
         assert_eq!(sandbox.claims_total().await, i64::try_from(finished).unwrap());
 

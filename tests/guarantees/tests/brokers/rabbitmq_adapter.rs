@@ -478,7 +478,7 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
         None,
     );
     assert!(
-        matches!(&problem, Err(IdProblem::Missing { looked_at }) if looked_at.contains("x-event-id")),
+        matches!(&problem, Err(IdProblem::Missing { searched }) if searched.contains("x-event-id")),
         "{problem:?}"
     );
     server.delete(&queue).await;
@@ -1039,7 +1039,7 @@ async fn a_message_that_the_server_refuses_is_not_published() {
     publisher.publish(&queue, &envelope).await.unwrap();
     let answer = publisher.publish(&queue, &envelope).await;
     assert!(
-        matches!(&answer, Err(PublishError::Refused { destination, .. }) if *destination == queue),
+        matches!(&answer, Err(PublishError::Rejected { destination, .. }) if *destination == queue),
         "{answer:?}"
     );
     // What cannot be sent at all takes nothing else down.

@@ -91,7 +91,7 @@ on_each_database! {
         match way {
             Way::Alone => builder.register(Patient(charge::handler())).messages_per_transaction(1),
             Way::Batches => builder.register(Patient(charge_many::handler())),
-            _ => builder.register(Patient(charge::handler())).messages_per_transaction(4).share_at_once(),
+            _ => builder.register(Patient(charge::handler())).messages_per_transaction(4).skip_slow_start(),
         }
     }
 
@@ -99,7 +99,7 @@ on_each_database! {
     pub(super) fn register(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
             Way::Alone => builder.register(charge::handler()).messages_per_transaction(1),
-            Way::Shared => builder.register(charge::handler()).messages_per_transaction(4).share_at_once(),
+            Way::Shared => builder.register(charge::handler()).messages_per_transaction(4).skip_slow_start(),
             Way::Batches => builder.register(charge_many::handler()),
             Way::Flush => builder.register(charge::handler()).ack_after_flush(),
         }

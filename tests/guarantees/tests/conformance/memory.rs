@@ -86,7 +86,7 @@ impl<M: Manner> Rig for Memory<M> {
 
     fn source(&self) -> MemorySource {
         let capabilities = M::capabilities(self.setup);
-        self.broker.queue(QUEUE).behave_as(capabilities)
+        self.broker.queue(QUEUE).with_capabilities(capabilities)
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {

@@ -92,8 +92,8 @@ on_each_database! {
         let finished = slowness.started();
         let may = running_at_once..=running_at_once * in_one_transaction().end();
         assert!(may.contains(&finished), "{finished}, not {may:?}: no new transaction starts");
-        assert_eq!(stopped.cut_off, 0);
-        assert_eq!(stopped.handed_back, all - finished);
+        assert_eq!(stopped.aborted, 0);
+        assert_eq!(stopped.nacked, all - finished);
         let settled = broker.settled();
         let acked = settled.iter().filter(|s| s.disposition == Disposition::Ack).count();
         assert_eq!((acked, settled.len()), (finished, all));
@@ -108,10 +108,10 @@ on_each_database! {
         let (sandbox, broker, stopped, slowness, took) = stopped_with(Duration::from_secs(60), grace).await;
         let running_at_once = workers::<Db>(3);
         assert_eq!(slowness.started(), running_at_once, "no new handler starts");
-        assert_eq!(stopped.cut_off, running_at_once);
+        assert_eq!(stopped.aborted, running_at_once);
         // What was not started, and what shared a transaction with what was cut off.
         let most = PREFETCHED + if is_shared() { running_at_once } else { 0 };
-        assert!((PREFETCHED..=most).contains(&stopped.handed_back), "{stopped:?}");
+        assert!((PREFETCHED..=most).contains(&stopped.nacked), "{stopped:?}");
         assert!(took >= grace && took < grace + Duration::from_secs(5), "{took:?}");
         assert!(broker.settled().iter().all(|s| s.disposition != Disposition::Ack));
         assert_eq!(sandbox.ledger_total().await, 0);
@@ -235,7 +235,7 @@ mod statements_on_mysql {
         let stopped = tokio::task::spawn_blocking(|| process.join().unwrap())
             .await
             .unwrap();
-        assert_eq!(stopped.cut_off, 1);
+        assert_eq!(stopped.aborted, 1);
         eventually("the statement has ended", || async {
             MySql::number(&sandbox.pool, at_it).await == 0
         })

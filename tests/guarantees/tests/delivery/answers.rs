@@ -57,7 +57,7 @@ impl Api {
             .state(Arc::clone(&meeting))
             // Neither may apply to a client.
             .messages_per_transaction(8)
-            .share_at_once()
+            .skip_slow_start()
             .claim_timeout(Duration::from_secs(120));
         let inbox = inbox.build().await.unwrap();
         let (monitor, _running) = (inbox.monitor(), Running::start(inbox));

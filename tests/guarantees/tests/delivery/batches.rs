@@ -383,7 +383,7 @@ on_each_database! {
         })
         .await;
         let stopped = ledger.running.stop().await;
-        assert_eq!((stopped.handed_back, ledger.calls.all().len()), (1, 0));
+        assert_eq!((stopped.nacked, ledger.calls.all().len()), (1, 0));
         assert_eq!(ledger.sandbox.claims_total().await, 0);
     }
 }

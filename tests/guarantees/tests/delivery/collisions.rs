@@ -46,7 +46,7 @@ impl Dispatch {
             Self::Shared => builder
                 .register(handler)
                 .messages_per_transaction(16)
-                .share_at_once(),
+                .skip_slow_start(),
             Self::Batch => builder.register(InBatches(handler)),
         }
     }

@@ -247,7 +247,7 @@ inbox_guarantees::on_each_server! {
         let ids = quick_ids(11);
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
-            builder.register(fail_first::handler()).messages_per_transaction(16).share_at_once()
+            builder.register(fail_first::handler()).messages_per_transaction(16).skip_slow_start()
         })
         .await;
         scene.are_done(&ids).await;
@@ -366,7 +366,7 @@ inbox_guarantees::on_each_server! {
         assert_eq!(sandbox.ledger_total().await, 0, "the message that is alone runs on");
         valve.open();
         let stopped = stopping.await.unwrap();
-        assert_eq!((stopped.handed_back, stopped.cut_off), (1, 0));
+        assert_eq!((stopped.nacked, stopped.aborted), (1, 0));
         assert_eq!((sandbox.ledger_rows("killer").await, sandbox.ledger_total().await), (1, 1));
     }
 }

@@ -284,7 +284,7 @@ on_each_database! {
             begun <= begun_before + in_one_transaction().end(),
             "a handler was started after the stop"
         );
-        assert_eq!(stopped.handed_back, 30 - begun);
+        assert_eq!(stopped.nacked, 30 - begun);
         let done = i64::try_from(begun).unwrap();
         assert_eq!(shop.sandbox.balance("slow").await, done);
     }

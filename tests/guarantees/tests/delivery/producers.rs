@@ -56,7 +56,9 @@ async fn start(
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source(
             "orders",
-            broker.queue("orders").behave_as(Capabilities::new()),
+            broker
+                .queue("orders")
+                .with_capabilities(Capabilities::new()),
         )
         .serve(handler)
         .retry(

@@ -549,7 +549,7 @@ mod on_postgres {
             sandbox,
             charge::handler(),
             script,
-            InboxBuilder::share_at_once,
+            InboxBuilder::skip_slow_start,
         )
         .await;
         for number in 1..=3 {

@@ -73,7 +73,7 @@ impl Shop {
     fn builder(&self, handler: impl Handler<Db = Sqlite>) -> InboxBuilder<Sqlite> {
         let queue = self.broker.queue("orders");
         Inbox::builder(self.sandbox.pool.clone())
-            .source("orders", queue.behave_as(self.capabilities.clone()))
+            .source("orders", queue.with_capabilities(self.capabilities.clone()))
             .register(handler)
             .prefetch(PREFETCH)
             .circuit_breaker(CircuitBreaker::default().probe_interval(self.probe_interval))

@@ -389,7 +389,7 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
 ) {
     let retry = RetryPolicy::default()
         .first_delay(Duration::from_secs(2))
-        .transient_runs(5);
+        .max_conflict_runs(5);
     let stage = Stage::start(&sandbox.pool, script, handler, |builder| {
         configure(builder).retry(retry)
     })
@@ -410,7 +410,7 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
         matches!(stage.verdicts("m-1")[..], [Disposition::Nack { delay: Some(delay) }] if delay > Duration::from_secs(1))
     );
     let starts = stage.script.starts("m-1");
-    assert_runs(starts.len(), 5, "transient_runs is 5");
+    assert_runs(starts.len(), 5, "max_conflict_runs is 5");
     // Each wait is at least its step: 10, 20, 40, 80 ms. There is none before it is alone.
     let alone = &starts[starts.len() - 5..];
     for (n, pair) in alone.windows(2).enumerate() {
@@ -813,7 +813,7 @@ mod on_sqlite {
             builder
                 .state(pool.clone())
                 .claim_timeout(Duration::from_millis(200))
-                .retry(RetryPolicy::default().transient_runs(1))
+                .retry(RetryPolicy::default().max_conflict_runs(1))
         })
         .await;
         stage.deliver("m-1").await;

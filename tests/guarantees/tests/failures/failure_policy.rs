@@ -41,7 +41,9 @@ where
     H: Handler,
     H::Db: TestDatabase,
 {
-    let source = broker.queue("orders").behave_as(Capabilities::new());
+    let source = broker
+        .queue("orders")
+        .with_capabilities(Capabilities::new());
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
         .messages_per_transaction(1)
@@ -212,7 +214,7 @@ on_each_database! {
         for broker in &brokers {
             let seen = Arc::clone(&claims);
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
+                .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
                 .serve(fail_before_a_copy::handler())
                 .state(copies.clone())
                 .concurrency(1)
@@ -335,8 +337,8 @@ on_each_database! {
             let broker = MemoryBroker::new();
             let script = Script::default();
             let source = broker.queue("orders");
-            let source = if is_parked { source.behave_as(Capabilities::new()) } else {
-                source.behave_as(Capabilities::new().max_delay(Duration::MAX))
+            let source = if is_parked { source.with_capabilities(Capabilities::new()) } else {
+                source.with_capabilities(Capabilities::new().max_delay(Duration::MAX))
             };
             let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
                 .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)
@@ -476,7 +478,7 @@ on_each_database! {
         let script = Script::default().always("m-1", [Step::Fail("come back in an hour")]);
         let hour = Duration::from_secs(3600);
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
+            .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
@@ -509,7 +511,7 @@ on_each_database! {
             [vec![Step::Fail("not today")], vec![Step::Sleep(Duration::from_secs(4))]],
         );
         let inbox = Inbox::builder(database.pool(4))
-            .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
+            .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
@@ -600,7 +602,7 @@ on_each_database! {
             for number in 0..2 {
                 let pool = sandbox.another_pool(6).await;
                 let inbox = Inbox::builder(pool)
-                    .source("orders", broker.queue("orders").behave_as(Capabilities::new()))
+                    .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
                     .serve(chaotic::handler())
                     .messages_per_transaction(if number == 0 { 1 } else { 8 })
                     .state(Arc::clone(&calm))
@@ -910,7 +912,9 @@ where
     let inbox = Inbox::builder(database.pool(4))
         .source(
             "orders",
-            broker.queue("orders").behave_as(Capabilities::new()),
+            broker
+                .queue("orders")
+                .with_capabilities(Capabilities::new()),
         )
         .messages_per_transaction(1)
         .serve(handler)
@@ -1004,7 +1008,7 @@ where
         .source("orders", broker.queue("orders"))
         .register(again)
         .messages_per_transaction(16)
-        .share_at_once()
+        .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
         .build()
@@ -1107,7 +1111,7 @@ where
         .source("orders", broker.queue("orders"))
         .register(handler())
         .messages_per_transaction(16)
-        .share_at_once()
+        .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
         .build()

@@ -35,7 +35,9 @@ where
     H: Handler,
     H::Db: TestDatabase,
 {
-    let source = broker.queue("orders").behave_as(Capabilities::new());
+    let source = broker
+        .queue("orders")
+        .with_capabilities(Capabilities::new());
     start_on(sandbox, source, script, handler, configure).await
 }
 
@@ -148,7 +150,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().always("m-1", [Step::Fail("not today")]);
         let hour = Duration::from_secs(60 * 60);
-        let source = broker.queue("orders").behave_as(Capabilities::new().settle_window(hour / 2));
+        let source = broker.queue("orders").with_capabilities(Capabilities::new().settle_window(hour / 2));
         let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
             builder.retry(RetryPolicy::default().max_delay_in_memory(hour * 2).first_delay(hour).max_delay(hour * 2))
         })
@@ -348,7 +350,7 @@ on_each_database! {
         goes_on.store(true, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(300)).await;
         Db::run(&sandbox.pool, <Db as Refusing>::ALLOW).await;
-        assert_eq!(stopping.await.unwrap().handed_back, 1);
+        assert_eq!(stopping.await.unwrap().nacked, 1);
         is_tried_by_another_process(&sandbox, &script).await;
     }
 

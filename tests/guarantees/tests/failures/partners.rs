@@ -78,7 +78,10 @@ fn on<Db: TestDatabase>(
     capabilities: Capabilities,
 ) -> InboxBuilder<Db> {
     Inbox::builder(pool.clone())
-        .source("orders", broker.queue("orders").behave_as(capabilities))
+        .source(
+            "orders",
+            broker.queue("orders").with_capabilities(capabilities),
+        )
         .poll_interval(Duration::from_millis(20))
 }
 

@@ -37,7 +37,7 @@ on_each_database! {
         async fn inbox(pool: Pool<Self>, broker: &MemoryBroker) -> Inbox<Self> {
             let without_delays = inbox_runtime::adapter::Capabilities::new();
             Inbox::builder(pool)
-                .source("orders", broker.queue("orders").behave_as(without_delays))
+                .source("orders", broker.queue("orders").with_capabilities(without_delays))
                 .register(charge::handler())
                 .poll_interval(Duration::from_millis(50))
                 .lease(Duration::from_secs(1))

@@ -620,7 +620,7 @@ on_each_database! {
         assert!(error.to_string().contains("\"inbox_dead_letters\" is older"), "{error}");
         assert!(error.to_string().contains("replays"), "{error}");
         let error = Admin::open(sandbox.pool.clone(), &Tables::default().attempts("a'b")).await.unwrap_err();
-        assert!(matches!(error, AdminError::Names(_)), "{error:?}");
+        assert!(matches!(error, AdminError::InvalidTableNames(_)), "{error:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

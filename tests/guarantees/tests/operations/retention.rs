@@ -273,7 +273,7 @@ on_each_database! {
         for (of_source, declared) in [(Some(knows.clone()), None), (None, Some(14 * DAY)), (Some(knows), Some(DAY))] {
             let source = broker.queue("orders");
             let source = match of_source {
-                Some(capabilities) => source.behave_as(capabilities),
+                Some(capabilities) => source.with_capabilities(capabilities),
                 None => source,
             };
             let mut builder = Inbox::builder(sandbox.pool.clone())

@@ -215,7 +215,7 @@ on_each_database! {
             .ignore(["OrderPlaced"])
             .concurrency(8)
             .prefetch(0)
-            .retry(RetryPolicy::default().max_delay_in_memory(Duration::ZERO).first_delay(Duration::from_secs(60)).max_delay(Duration::from_secs(1)).transient_runs(0))
+            .retry(RetryPolicy::default().max_delay_in_memory(Duration::ZERO).first_delay(Duration::from_secs(60)).max_delay(Duration::from_secs(1)).max_conflict_runs(0))
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
@@ -239,7 +239,7 @@ on_each_database! {
         assert_reported(&refused, &["at most 3 connections", "need 9"]);
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
         assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's maximum of 1s"]);
-        assert_reported(&refused, &["transient_runs(0)"]);
+        assert_reported(&refused, &["max_conflict_runs(0)"]);
         for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "failure_threshold(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
         }
@@ -328,7 +328,7 @@ on_each_database! {
         let build = |bytes| {
             let capabilities = Capabilities::new().max_payload(bytes);
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders").behave_as(capabilities))
+                .source("orders", broker.queue("orders").with_capabilities(capabilities))
                 .serve(charge::handler())
                 .build()
         };

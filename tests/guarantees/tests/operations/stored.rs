@@ -23,7 +23,7 @@ const FAIL: [Step; 1] = [Step::Fail("the account is closed")];
 const REQUEST: ReplayRequest<'_> = ReplayRequest {
     id: "fix-1",
     by: "ada",
-    why: "the VAT was wrong",
+    reason: "the VAT was wrong",
 };
 
 async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
@@ -232,9 +232,9 @@ on_each_database! {
 
         let again = admin.messages().replay(&filter, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
         assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages now, and 3 before");
-        assert_eq!((&*again.record.by, &*again.record.why), (REQUEST.by, REQUEST.why));
+        assert_eq!((&*again.record.by, &*again.record.reason), (REQUEST.by, REQUEST.reason));
         let log = admin.audit_log(10).await.unwrap();
-        let first = log.iter().find(|entry| entry.action.contains(REQUEST.why)).unwrap();
+        let first = log.iter().find(|entry| entry.action.contains(REQUEST.reason)).unwrap();
         assert_eq!((&*first.by, first.result.as_deref()), ("ada", Some("3 queued")));
         assert!(log.iter().any(|entry| entry.by == "bob"), "{log:?}");
         let other = admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await;
@@ -370,7 +370,7 @@ on_each_database! {
         for (found, (id, _, says)) in report.failures.iter().zip(cases) {
             assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
         }
-        let dead = tokio::spawn(async move { inbox.dry_run_dead(&Filter::new(), |_| {}).await });
+        let dead = tokio::spawn(async move { inbox.dry_run_dead_letters(&Filter::new(), |_| {}).await });
         assert_eq!(dead.await.unwrap().unwrap().to_string(), "1 of 1 would succeed");
         assert_eq!((sandbox.ledger_total().await, sandbox.balance("acc-1").await), (0, 0));
         assert_eq!(sandbox.claims_total().await, claims);

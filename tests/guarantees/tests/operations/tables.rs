@@ -109,7 +109,7 @@ on_each_database! {
                 Tables::default().schema(name),
             ] {
                 let refused = migrate_tables(&nowhere, &tables).await.unwrap_err();
-                assert!(matches!(refused, MigrationError::Names(_)), "{name:?}: {refused}");
+                assert!(matches!(refused, MigrationError::InvalidTableNames(_)), "{name:?}: {refused}");
                 let broker = MemoryBroker::new();
                 let refused = Inbox::builder(nowhere.clone())
                     .source("orders", broker.queue("orders"))
@@ -125,7 +125,7 @@ on_each_database! {
         }
         let twice = Tables::default().processed("inbox").attempts("INBOX");
         let refused = migrate_tables(&nowhere, &twice).await.unwrap_err();
-        assert!(matches!(refused, MigrationError::Names(_)), "{refused}");
+        assert!(matches!(refused, MigrationError::InvalidTableNames(_)), "{refused}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ impl Fault {
     fn at(self, destination: &str) -> PublishError {
         let (destination, reason) = (destination.to_owned(), "not this one".to_owned());
         match self {
-            Self::Refused => PublishError::Refused {
+            Self::Refused => PublishError::Rejected {
                 destination,
                 reason,
             },

@@ -102,7 +102,7 @@ async fn each_message_of_a_shared_transaction_is_the_cause_of_its_own_and_a_batc
         .inbox()
         .register(one_by_one::handler())
         .register(together::handler());
-    let running = start(inbox.share_at_once().relay(scene.post.clone())).await;
+    let running = start(inbox.skip_slow_start().relay(scene.post.clone())).await;
     all_acked(&scene.broker).await;
     scene.until_rows(0, "status <> 'sent'").await;
     running.stop().await;

@@ -275,7 +275,7 @@ async fn variants(
     let charge = |key| card.charge(key);
     match id.as_str() {
         "other-function" => _ = steps.run("charge", |key| card.refund(key)).await,
-        "other-type" => _ = steps.run_remembering_error("charge", charge).await,
+        "other-type" => _ = steps.run_caching_error("charge", charge).await,
         "twice" => {
             _ = (
                 steps.run("charge", charge).await,
@@ -338,7 +338,7 @@ async fn side_by_side(
     attempt: Attempt,
 ) -> Result<(), HandlerError> {
     let declined = steps
-        .run_remembering_error("declined", |key| card.charge(key))
+        .run_caching_error("declined", |key| card.charge(key))
         .await;
     assert_eq!(declined, Err("call 1 has failed".to_owned()));
     let insisting = async { while steps.run("insisted", |key| card.charge(key)).await.is_err() {} };
@@ -420,7 +420,7 @@ async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
             hold.take_if(|_| answers);
         });
         assert_eq!(
-            (stopped.cut_off, scene.sandbox.attempts("m-1").await),
+            (stopped.aborted, scene.sandbox.attempts("m-1").await),
             ((!answers).into(), 0)
         );
         assert_eq!(scene.sandbox.ledger_total().await, i64::from(answers));

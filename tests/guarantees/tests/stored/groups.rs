@@ -38,7 +38,7 @@ on_each_database! {
         scene.clerk.fail(|run| run.id.starts_with("c13-").then(|| "never".into()));
         let steps = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&steps);
-        let inbox = scene.worker(STORED.max_attempts(2)).concurrency(1).messages_per_transaction(8).share_at_once();
+        let inbox = scene.worker(STORED.max_attempts(2)).concurrency(1).messages_per_transaction(8).skip_slow_start();
         let running = start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;
         ids.retain(|id| !id.starts_with("c13-"));
         scene.expect(&ids).await;

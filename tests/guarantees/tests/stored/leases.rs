@@ -36,7 +36,7 @@ on_each_database! {
     async fn a_handler_outlives_its_lease_and_the_brokers_window_also_during_a_shutdown() {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|_| true);
-        let impatient = scene.broker.queue("orders").behave_as(Capabilities::new().settle_window(HOUR / 30));
+        let impatient = scene.broker.queue("orders").with_capabilities(Capabilities::new().settle_window(HOUR / 30));
         let running = start(scene.worker(STORED).source("orders", impatient).lease(LEASE).shutdown_timeout(HOUR)).await;
         let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
         scene.deliver(&["a-1"]).await;

@@ -25,7 +25,7 @@ on_each_database! {
         scene.store(ORDERED, &["b-2"]).await;
 
         let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let request = ReplayRequest { id: "fix", by: "ada", why: "a bug" };
+        let request = ReplayRequest { id: "fix", by: "ada", reason: "a bug" };
         admin.messages().replay(&Filter::new(), request, |_| {}).await.unwrap();
         let head = admin.messages().blocked(&Filter::new()).await.unwrap().entries[0].head;
         admin.messages().resume(head, "ada").await.unwrap();
@@ -116,7 +116,7 @@ on_each_database! {
             let ids = ids(8, 20);
             scene.clerk.fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
             let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
-            let sharing = start(scene.worker(ORDERED).share_at_once()).await;
+            let sharing = start(scene.worker(ORDERED).skip_slow_start()).await;
             for some in ids.chunks(40) {
                 let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
                 for few in some.chunks(3) {

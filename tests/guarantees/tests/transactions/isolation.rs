@@ -46,7 +46,7 @@ where
             .source("orders", broker.queue("orders"))
             .serve(handler())
             .state(levels.clone())
-            .retry(retry().transient_runs(200))
+            .retry(retry().max_conflict_runs(200))
             .build()
             .await
             .unwrap();
@@ -113,7 +113,7 @@ async fn kept_while_waiting<H: Handler>(
         .register(handler)
         .state(Levels::default())
         .messages_per_transaction(together)
-        .share_at_once()
+        .skip_slow_start()
         .concurrency(1)
         .claim_timeout(Duration::from_secs(30))
         .retry(retry())

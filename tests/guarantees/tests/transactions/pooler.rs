@@ -173,7 +173,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     // Without delays of the broker, what failed waits in the database.
     let source = broker
         .queue("orders")
-        .behave_as(Capabilities::new().counts_nacks(false));
+        .with_capabilities(Capabilities::new().counts_nacks(false));
     let inbox = builder(pool.clone())
         .source("orders", source)
         .retry(

@@ -64,7 +64,7 @@ async fn a_compressed_body_is_kept_as_it_was_verified_and_a_bomb_is_too_large() 
     let (plain, huge) = (br#"{"event":"paid"}"#.to_vec(), vec![b' '; 1001]);
     let (packed, bomb, broken) = (gzip(&plain), gzip(&huge), gzip(&plain)[..15].to_vec());
     let as_sent = HmacHeader::new("x-mac", "key");
-    let inflated = as_sent.clone().of_inflated_body();
+    let inflated = as_sent.clone().signed_before_compression();
     for (scheme, sent, signed, refusal) in [
         (&as_sent, &packed, &packed, None),
         (&as_sent, &packed, &plain, Some(401)),

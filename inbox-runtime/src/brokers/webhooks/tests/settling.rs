@@ -38,7 +38,7 @@ async fn each_verdict_and_reply_has_its_response() {
         ),
         (&client, back, Some(Reply::InProgress), 409, Some("1")),
         (&client, back, Some(Reply::Rejected), 400, None),
-        (&client, back, Some(Reply::OtherPayload), 422, None),
+        (&client, back, Some(Reply::PayloadMismatch), 422, None),
         (&client, back, made.clone(), 503, Some("1")),
         (&client, Disposition::Ack, made, 201, None),
     ] {

@@ -56,7 +56,7 @@ impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
         }
         WrongSource {
             fault: self.fault,
-            source: self.broker.queue(QUEUE).behave_as(capabilities),
+            source: self.broker.queue(QUEUE).with_capabilities(capabilities),
         }
     }
 
