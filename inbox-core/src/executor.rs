@@ -56,12 +56,12 @@ macro_rules! executor_for_tx {
                 E: 'q + Execute<'q, $db>,
             {
                 if let Some(fault) = self.due_fault() {
-                    let error = self.strike(&fault, query.sql().as_str());
+                    let error = self.inject(&fault, query.sql().as_str());
                     return Box::pin(stream::iter([Err(error)]));
                 }
                 let (conn, last_error, dirty) = self.start_statement();
-                let answers = conn.fetch_many(Watched { query, dirty });
-                Box::pin(answers.inspect_err(|error| last_error.note::<$db>(error)))
+                let results = conn.fetch_many(Watched { query, dirty });
+                Box::pin(results.inspect_err(|error| last_error.note::<$db>(error)))
             }
 
             fn fetch_optional<'e, 'q: 'e, E>(
@@ -73,11 +73,11 @@ macro_rules! executor_for_tx {
                 E: 'q + Execute<'q, $db>,
             {
                 if let Some(fault) = self.due_fault() {
-                    return Box::pin(future::err(self.strike(&fault, query.sql().as_str())));
+                    return Box::pin(future::err(self.inject(&fault, query.sql().as_str())));
                 }
                 let (conn, last_error, dirty) = self.start_statement();
-                let answer = conn.fetch_optional(Watched { query, dirty });
-                Box::pin(answer.inspect_err(|error| last_error.note::<$db>(error)))
+                let result = conn.fetch_optional(Watched { query, dirty });
+                Box::pin(result.inspect_err(|error| last_error.note::<$db>(error)))
             }
 
             fn prepare_with<'e>(
@@ -91,8 +91,8 @@ macro_rules! executor_for_tx {
                 let (conn, last_error, dirty) = self.start_statement();
                 // SQLite runs some PRAGMAs when it prepares them.
                 dirty.watch::<$db>(sql.as_str());
-                let answer = conn.prepare_with(sql, parameters);
-                Box::pin(answer.inspect_err(|error| last_error.note::<$db>(error)))
+                let result = conn.prepare_with(sql, parameters);
+                Box::pin(result.inspect_err(|error| last_error.note::<$db>(error)))
             }
 
             // Exists with sqlx-core's feature `offline`, which our manifest always switches on.

@@ -13,7 +13,7 @@ enum State {
     /// So many statements still succeed.
     After(usize),
     /// This one has failed.
-    Struck(String),
+    Failed(String),
 }
 
 impl StatementFault {
@@ -25,12 +25,12 @@ impl StatementFault {
     /// Fails no more, and returns the statement that it has failed.
     pub fn take(&self) -> Option<String> {
         match std::mem::take(&mut *self.lock()) {
-            State::Struck(statement) => Some(statement),
+            State::Failed(statement) => Some(statement),
             State::Off | State::After(_) => None,
         }
     }
 
-    /// Counts a statement. Returns whether it is to be [struck](Self::strike).
+    /// Counts a statement. Returns whether it is to be [struck](Self::inject).
     pub(crate) fn is_due(&self) -> bool {
         let state = &mut *self.lock();
         let State::After(left) = *state else {
@@ -41,8 +41,8 @@ impl StatementFault {
     }
 
     /// The error of an outage, which costs the message no attempt.
-    pub(crate) fn strike(&self, statement: &str) -> sqlx::Error {
-        *self.lock() = State::Struck(statement.to_owned());
+    pub(crate) fn inject(&self, statement: &str) -> sqlx::Error {
+        *self.lock() = State::Failed(statement.to_owned());
         sqlx::Error::PoolTimedOut
     }
 

@@ -33,7 +33,7 @@ pub struct Target {
     /// Whether an insert notifies the relays of other processes.
     pub notifies: bool,
     /// The largest payload that the database accepts, in bytes.
-    pub largest_payload: u64,
+    pub max_payload: u64,
 }
 
 impl Target {
@@ -44,7 +44,7 @@ impl Target {
             outbox,
             publisher: None,
             notifies: false,
-            largest_payload: u64::MAX,
+            max_payload: u64::MAX,
         }
     }
 
@@ -80,7 +80,7 @@ impl Cause {
     }
 
     /// Fills in what the handler has not set itself.
-    pub(crate) fn pass_on(&self, envelope: &mut Envelope) {
+    pub(crate) fn propagate(&self, envelope: &mut Envelope) {
         let id = portable(self.id.as_str());
         let correlation_id = || self.correlation_id.clone().or_else(|| id.clone());
         envelope.correlation_id = envelope.correlation_id.take().or_else(correlation_id);
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     fn passed_on(id: &str, cause: &Envelope, mut effect: Envelope) -> Envelope {
-        Cause::new(&MessageId::new(id).unwrap(), cause, &cause.headers).pass_on(&mut effect);
+        Cause::new(&MessageId::new(id).unwrap(), cause, &cause.headers).propagate(&mut effect);
         effect
     }
 

@@ -216,10 +216,10 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             format!("a destination has 1 to {MAX_DESTINATION_BYTES} bytes, and no U+0000")
         } else if self.delay > MAX_DELAY {
             format!("its delay of {:?} is more than 100 years", self.delay)
-        } else if bytes as u64 > self.target.largest_payload {
-            let most = self.target.largest_payload;
+        } else if bytes as u64 > self.target.max_payload {
+            let limit = self.target.max_payload;
             format!(
-                "it has {bytes} bytes, and the database takes {most}; publish a reference to its content"
+                "it has {bytes} bytes, and the database takes {limit}; publish a reference to its content"
             )
         } else {
             let publisher = self.target.publisher.as_ref();
@@ -243,7 +243,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             cause: Some(cause), ..
         }) = &self.writer
         {
-            cause.pass_on(&mut self.envelope);
+            cause.propagate(&mut self.envelope);
         }
         if let Some(problem) = self
             .problem
@@ -256,7 +256,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         match self.writer {
             Writer::Handler(tx) => {
                 if let Some(fault) = tx.due_fault() {
-                    return Err(tx.strike(&fault, &format!("publish({destination:?}, ..)")));
+                    return Err(tx.inject(&fault, &format!("publish({destination:?}, ..)")));
                 }
                 tx.has_published = true;
                 let (conn, last_error, _) = tx.start_statement();

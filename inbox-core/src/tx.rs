@@ -134,8 +134,8 @@ impl<Db: Database> Tx<Db> {
     }
 
     /// Fails a statement without running it.
-    pub(crate) fn strike(&mut self, fault: &StatementFault, statement: &str) -> sqlx::Error {
-        let error = fault.strike(statement);
+    pub(crate) fn inject(&mut self, fault: &StatementFault, statement: &str) -> sqlx::Error {
+        let error = fault.inject(statement);
         self.last_error.note::<Db>(&error);
         error
     }

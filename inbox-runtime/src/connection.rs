@@ -4,12 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(crate) use crate::db::ClosedUnlessDone;
+pub(crate) use crate::db::ConnectionGuard;
 use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Database, Pool};
 use sqlx_core::transaction::TransactionManager as _;
 
-use crate::db::{InboxDatabase, Layout, Session};
+use crate::db::{InboxDatabase, Session, SessionConfig};
 
 /// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ pub(crate) async fn read<'a, Db: InboxDatabase, T>(
         &'c &'a Db::Statements,
     ) -> BoxFuture<'c, sqlx::Result<T>>,
 ) -> sqlx::Result<T> {
-    let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+    let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let mut reading = conn.conn.begin().await?;
     let answer = queries(&mut reading, &statements).await?;
     reading.rollback().await?;
@@ -52,14 +52,14 @@ pub(crate) async fn read<'a, Db: InboxDatabase, T>(
 
 /// A connection for statements that need no transaction. It is closed unless [`finish`](Self::finish) succeeds.
 pub(crate) struct Checkout<Db: InboxDatabase> {
-    conn: ClosedUnlessDone<Db>,
+    conn: ConnectionGuard<Db>,
     /// Whether an open transaction keeps the connection on one session behind a pooler.
     is_pinned: bool,
 }
 
 impl<Db: InboxDatabase> Checkout<Db> {
     pub(crate) async fn new(pool: &Pool<Db>, statements: &Db::Statements) -> sqlx::Result<Self> {
-        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
+        let mut conn = ConnectionGuard::new(pool.acquire().await?);
         let is_pinned = Db::is_behind_pooler(statements);
         if is_pinned {
             Db::TransactionManager::begin(&mut conn.conn, None).await?;
@@ -84,12 +84,12 @@ impl<Db: InboxDatabase> Checkout<Db> {
 pub(crate) async fn reuse_or_open<Db: InboxDatabase>(
     kept: &mut Option<Session<Db>>,
     pool: &Pool<Db>,
-    layout: &Arc<Layout<Db>>,
+    session_config: &Arc<SessionConfig<Db>>,
 ) -> sqlx::Result<Session<Db>> {
     if let Some(session) = kept.take() {
         return Ok(session);
     }
-    let opening = Session::open(pool, Arc::clone(layout));
+    let opening = Session::open(pool, Arc::clone(session_config));
     limited(
         STATEMENT_LIMIT,
         "taking a connection from the pool",

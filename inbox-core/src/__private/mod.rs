@@ -18,7 +18,7 @@ pub use crate::database::errors::{self, ErrorClass};
 pub use crate::database::outbox::{channel, storable_key};
 pub use crate::error::{chain, with_causes};
 pub use crate::fault::StatementFault;
-pub use crate::handler::{StepAnswer, StepRequest};
+pub use crate::handler::{StepRequest, StepResult};
 pub use crate::outgoing::{OutboxName, Target};
 pub use crate::publish::application_writes;
 pub use crate::tables::as_configured;

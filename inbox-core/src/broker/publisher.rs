@@ -38,12 +38,12 @@ pub trait Publisher: Send + Sync {
         destination: &str,
         envelopes: &[Envelope],
     ) -> Vec<Result<(), PublishError>> {
-        let mut answers = Vec::with_capacity(envelopes.len());
+        let mut results = Vec::with_capacity(envelopes.len());
         for some in envelopes.chunks(IN_FLIGHT) {
             let confirms = join_all(some.iter().map(|one| self.publish(destination, one)));
-            answers.extend(confirms.await);
+            results.extend(confirms.await);
         }
-        answers
+        results
     }
 }
 
@@ -110,9 +110,9 @@ mod tests {
     #[test]
     fn each_of_many_messages_has_its_own_answer() {
         let envelopes: Vec<_> = (0..70).map(|n| Envelope::new("x".repeat(n % 3))).collect();
-        let answers = RefusesEmpty.publish_all("orders", &envelopes);
-        let answers = answers.now_or_never().unwrap();
+        let results = RefusesEmpty.publish_all("orders", &envelopes);
+        let results = results.now_or_never().unwrap();
         let expected = (0..70).map(|n| n % 3 > 0);
-        assert!(answers.iter().map(Result::is_ok).eq(expected));
+        assert!(results.iter().map(Result::is_ok).eq(expected));
     }
 }

@@ -107,7 +107,7 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// [`SourceError`] when the broker cannot be asked: the start goes on with [`capabilities`](Self::capabilities), since
     /// the broker may come later than its consumers do.
-    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         Ok(BrokerInfo::new(self.capabilities()))
     }
 

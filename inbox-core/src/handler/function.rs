@@ -49,12 +49,12 @@ pub trait Handler: Send + Sync + 'static {
         steps: Steps<Self::Db>,
     ) -> HandlerFuture<'static> {
         let _ = (incoming, steps);
-        unfit("the handler takes no steps")
+        failed_call("the handler takes no steps")
     }
 }
 
 /// The future of a call that cannot be made.
-pub(super) fn unfit(why: &'static str) -> HandlerFuture<'static> {
+pub(super) fn failed_call(why: &'static str) -> HandlerFuture<'static> {
     Box::pin(std::future::ready(Err(ExtractError::new(why).into())))
 }
 
@@ -118,7 +118,9 @@ impl<Db: Database> Handler for HandlerFn<Db> {
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         match self.call {
             Call::InTx(call) => call(incoming, tx),
-            Call::WithSteps(_) => unfit("the handler takes steps, and was given a transaction"),
+            Call::WithSteps(_) => {
+                failed_call("the handler takes steps, and was given a transaction")
+            }
         }
     }
 
@@ -129,7 +131,7 @@ impl<Db: Database> Handler for HandlerFn<Db> {
     ) -> HandlerFuture<'static> {
         match self.call {
             Call::WithSteps(call) => call(incoming, steps),
-            Call::InTx(_) => unfit("the handler takes no steps"),
+            Call::InTx(_) => failed_call("the handler takes no steps"),
         }
     }
 }

@@ -104,7 +104,7 @@ pub trait HandlerOutcome {
     fn into_outcome(self) -> Result<Option<Response>, CallError>;
 
     /// What a handler that returns this needs from the builder.
-    fn requirements(_needs: &mut Requirements) {}
+    fn requirements(_requirements: &mut Requirements) {}
 }
 
 impl<E: IntoHandlerError> HandlerOutcome for Result<(), E> {

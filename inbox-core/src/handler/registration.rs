@@ -1,6 +1,6 @@
 //! The bounds of `register`, which give clear compile errors for anything but a handler on the right database.
 
-use super::function::{Handler, HandlerFuture, unfit};
+use super::function::{Handler, HandlerFuture, failed_call};
 use super::incoming::Incoming;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
@@ -78,10 +78,10 @@ impl<Db: Database> HandlerOn<Db> for Rejected {
         HandlerSpec::new("rejected", "rejected")
     }
 
-    fn requirements(&self, _needs: &mut Requirements) {}
+    fn requirements(&self, _requirements: &mut Requirements) {}
 
     fn call<'a>(&'a self, _incoming: &'a [Incoming<'_>], _tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        unfit("the handler did not compile")
+        failed_call("the handler did not compile")
     }
 
     fn call_with_steps(
@@ -89,7 +89,7 @@ impl<Db: Database> HandlerOn<Db> for Rejected {
         _incoming: &[Incoming<'_>],
         _steps: Steps<Db>,
     ) -> HandlerFuture<'static> {
-        unfit("the handler did not compile")
+        failed_call("the handler did not compile")
     }
 }
 

@@ -3,9 +3,9 @@
 use std::any::type_name;
 
 /// `charge -> Receipt` for a call of an `async fn charge`; `_ -> Receipt` for a future that names no function.
-pub(super) fn signature<Call, Answer>() -> String {
+pub(super) fn signature<Call, Output>() -> String {
     let function = function(type_name::<Call>());
-    format!("{function} -> {}", without_paths(type_name::<Answer>()))
+    format!("{function} -> {}", without_paths(type_name::<Output>()))
 }
 
 /// The function whose body a future is. The compiler writes that as `path::name<Arguments>::{{closure}}`.
@@ -48,8 +48,8 @@ mod tests {
         async fn charge<U>(&self, _: U) {}
     }
 
-    fn of<Answer, Call>(_: &Call) -> String {
-        signature::<Call, Answer>()
+    fn of<Output, Call>(_: &Call) -> String {
+        signature::<Call, Output>()
     }
 
     /// Pinned: signatures are stored, and must survive a new compiler.

@@ -58,7 +58,7 @@ enum Link<Db: Database> {
 
 /// What a step has answered.
 #[derive(Clone, PartialEq, Eq)]
-pub struct StepAnswer {
+pub struct StepResult {
     /// What was called, and the type of its answer.
     pub signature: String,
     /// The answer as JSON.
@@ -66,7 +66,7 @@ pub struct StepAnswer {
 }
 
 /// Without the answer, which may be personal data.
-impl fmt::Debug for StepAnswer {
+impl fmt::Debug for StepResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("StepAnswer").field(&self.signature).finish()
     }
@@ -76,9 +76,9 @@ impl fmt::Debug for StepAnswer {
 #[derive(Debug)]
 pub enum StepRequest<Db: Database> {
     /// The answer of the step with this name, or `None` for leave to call.
-    Start(String, oneshot::Sender<Option<StepAnswer>>),
+    Start(String, oneshot::Sender<Option<StepResult>>),
     /// Stores this answer of the step, and says which one counts.
-    Remember(String, StepAnswer, oneshot::Sender<StepAnswer>),
+    Store(String, StepResult, oneshot::Sender<StepResult>),
     /// The handler cannot go on without guessing.
     Fail(String),
     /// The transaction, with the claim in it.
@@ -202,7 +202,7 @@ impl<Db: Database> Steps<Db> {
             return fail("needs a name of 1 to 255 bytes, not blank and without U+0000".to_owned())
                 .await;
         }
-        let Some(taken) = Taken::new(&self.names, name) else {
+        let Some(guard) = NameGuard::new(&self.names, name) else {
             return fail(
                 "is run twice; give each call a name of its own, in a loop with its item"
                     .to_owned(),
@@ -210,8 +210,8 @@ impl<Db: Database> Steps<Db> {
             .await;
         };
         signature.truncate(signature.floor_char_boundary(MAX_SIGNATURE_BYTES));
-        let answer = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
-            Some(remembered) => remembered,
+        let result = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
+            Some(stored) => stored,
             None => {
                 let json = serde_json::to_vec(&call(self.key.step(name)).await?);
                 let json = match json {
@@ -223,26 +223,26 @@ impl<Db: Database> Steps<Db> {
                         .await;
                     }
                 };
-                let answer = StepAnswer {
+                let result = StepResult {
                     signature: signature.clone(),
                     json,
                 };
                 ask(worker, |reply| {
-                    StepRequest::Remember(name.to_owned(), answer, reply)
+                    StepRequest::Store(name.to_owned(), result, reply)
                 })
                 .await
             }
         };
-        taken.keep();
+        guard.keep();
         // The first attempt too gets what was stored, so that all attempts see the same.
-        let problem = match serde_json::from_slice(&answer.json) {
-            Ok(_) if answer.signature != signature => {
-                format!("was `{}`, and is now `{signature}`", answer.signature)
+        let problem = match serde_json::from_slice(&result.json) {
+            Ok(_) if result.signature != signature => {
+                format!("was `{}`, and is now `{signature}`", result.signature)
             }
-            Ok(answer) => return Ok(answer),
+            Ok(result) => return Ok(result),
             Err(error) => format!(
                 "has an answer of `{}` that `{signature}` cannot read: {}",
-                answer.signature,
+                result.signature,
                 without_values(&error)
             ),
         };
@@ -261,18 +261,18 @@ async fn ask<Db: Database, T>(
     let (reply, replied) = oneshot::channel();
     let _ = worker.send(request(reply));
     match replied.await {
-        Ok(answer) => answer,
+        Ok(result) => result,
         Err(_) => pending().await,
     }
 }
 
 /// The name of a step that runs. It is free again if the step fails or is dropped, so that a handler may retry by itself.
-struct Taken<'s> {
+struct NameGuard<'s> {
     names: &'s Mutex<BTreeSet<String>>,
     name: &'s str,
 }
 
-impl<'s> Taken<'s> {
+impl<'s> NameGuard<'s> {
     fn new(names: &'s Mutex<BTreeSet<String>>, name: &'s str) -> Option<Self> {
         lock(names)
             .insert(name.to_owned())
@@ -284,7 +284,7 @@ impl<'s> Taken<'s> {
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for NameGuard<'_> {
     fn drop(&mut self) {
         lock(self.names).remove(self.name);
     }

@@ -20,12 +20,12 @@ pub(super) fn is_structured(envelope: &Envelope) -> Result<bool, UnreadablePaylo
     if let Some(media_type) = &envelope.content_type {
         return means_structured(media_type.as_bytes());
     }
-    let mut answers = envelope
+    let mut results = envelope
         .headers
         .get_all("content-type")
         .map(means_structured);
-    let first = answers.next().unwrap_or(Ok(false));
-    if answers.any(|other| other != first) {
+    let first = results.next().unwrap_or(Ok(false));
+    if results.any(|other| other != first) {
         return Err(UnreadablePayload::new(
             "its `content-type` headers disagree on whether it is a CloudEvent",
         ));

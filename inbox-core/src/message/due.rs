@@ -11,7 +11,7 @@ use super::place::NotBefore;
 use super::pointer::Found;
 
 /// September 2001. A smaller number is a delay, or a date without its hyphens; taken for a time it would be due at once.
-const FEWEST_SECONDS: i64 = 1_000_000_000;
+const MIN_SECONDS: i64 = 1_000_000_000;
 
 /// Why the time at which a message is due cannot be read. The text names the place, and quotes nothing of the message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,7 +80,7 @@ impl Envelope {
 fn parse(text: &str) -> Result<SystemTime, Problem> {
     let text = text.trim();
     let time = match text.parse::<i64>() {
-        Ok(1..FEWEST_SECONDS) => return Err(Problem::TooSmall),
+        Ok(1..MIN_SECONDS) => return Err(Problem::TooSmall),
         Ok(seconds) => Timestamp::from_second(seconds.max(0)).map_err(|_| Problem::TooLarge)?,
         Err(_) => text.parse().map_err(|_| match Pieces::parse(text) {
             Ok(pieces) if pieces.offset().is_none() => Problem::NoOffset,

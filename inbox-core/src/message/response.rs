@@ -105,12 +105,12 @@ impl Response {
     pub fn from_stored(stored: &[u8]) -> Option<Self> {
         let end = stored.windows(2).position(|pair| pair == b"\n\n")?;
         let mut lines = stored[..end].split(|byte| *byte == b'\n');
-        let mut answer = Self::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);
+        let mut response = Self::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);
         for line in lines {
             let mut parts = line.splitn(2, |byte| *byte == b':');
-            answer = answer.header(str::from_utf8(parts.next()?).ok()?, parts.next()?.to_vec());
+            response = response.header(str::from_utf8(parts.next()?).ok()?, parts.next()?.to_vec());
         }
-        Some(answer.body(stored[end + 2..].to_vec()))
+        Some(response.body(stored[end + 2..].to_vec()))
     }
 }
 

@@ -1,7 +1,7 @@
 -- MariaDB and MySQL commit each of these statements separately, so each one must be safe to run again.
 
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
--- `answer` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
+-- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     message_id     VARBINARY(255) NOT NULL CHECK (message_id <> ''),
     consumer_name  VARBINARY(255) NOT NULL CHECK (consumer_name <> ''),
@@ -10,7 +10,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     correlation_id TEXT,
     payload_hash   VARBINARY(33),
     claim_nonce    BIGINT UNSIGNED,
-    answer         LONGBLOB,
+    response       LONGBLOB,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_processed_messages_received_at (received_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
@@ -140,14 +140,14 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     KEY inbox_outbox_sent_at (sent_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Results of external calls, one row per step of a (consumer, message). A row without an `answer` is the lease of
+-- Results of external calls, one row per step of a (consumer, message). A row without a `result` is the lease of
 -- the process that is making the call.
 CREATE TABLE IF NOT EXISTS inbox_steps (
     message_id    VARBINARY(255) NOT NULL,
     consumer_name VARBINARY(255) NOT NULL,
     step          VARBINARY(255) NOT NULL,
     signature     TEXT,
-    answer        LONGBLOB,
+    result        LONGBLOB,
     payload_hash  VARBINARY(33),
     leased_by     VARCHAR(32) NOT NULL,
     leased_until  DATETIME(6) NOT NULL,

@@ -1,5 +1,5 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
--- `answer` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
+-- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE inbox_processed_messages (
     message_id     text COLLATE "C" NOT NULL CHECK (message_id <> ''),
     consumer_name  text COLLATE "C" NOT NULL CHECK (consumer_name <> ''),
@@ -7,7 +7,7 @@ CREATE TABLE inbox_processed_messages (
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
-    answer         bytea,
+    response       bytea,
     PRIMARY KEY (message_id, consumer_name)
 );
 CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (received_at);
@@ -142,14 +142,14 @@ CREATE INDEX inbox_outbox_held ON inbox_outbox (held_key, id) WHERE held_key IS 
 CREATE INDEX inbox_outbox_due ON inbox_outbox (next_attempt_at) WHERE next_attempt_at IS NOT NULL;
 CREATE INDEX inbox_outbox_sent_at ON inbox_outbox (sent_at) WHERE sent_at IS NOT NULL;
 
--- Results of external calls, one row per step of a (consumer, message). A row without an `answer` is the lease of
+-- Results of external calls, one row per step of a (consumer, message). A row without a `result` is the lease of
 -- the process that is making the call.
 CREATE TABLE inbox_steps (
     message_id    text COLLATE "C" NOT NULL,
     consumer_name text COLLATE "C" NOT NULL,
     step          text COLLATE "C" NOT NULL,
     signature     text,
-    answer        bytea,
+    result        bytea,
     payload_hash  bytea,
     leased_by     text NOT NULL,
     leased_until  timestamptz NOT NULL,

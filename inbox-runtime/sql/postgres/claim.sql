@@ -114,10 +114,10 @@ SELECT concat('fenced ',
     set_config('synchronous_commit', {synchronous_commit}, true),
     set_config('default_transaction_read_only', 'on', false));
 
--- name: answer
+-- name: response
 -- Saves the response $2, in hex, with the claim at the ctid $1.
 PREPARE {name} (tid, text) AS
-UPDATE {processed} SET answer = decode($2, 'hex')
+UPDATE {processed} SET response = decode($2, 'hex')
 WHERE ctid = $1 AND message_id <> ANY (array_fill(''::varchar, '{1000}'));
 
 -- name: committed_mark

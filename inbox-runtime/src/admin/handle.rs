@@ -10,10 +10,10 @@ use tokio::sync::Mutex;
 
 use super::validate::check_name;
 use super::{AdminError, DeadLetters, Messages, Outbox, TableStats};
-use crate::connection::ClosedUnlessDone;
+use crate::connection::ConnectionGuard;
 use crate::db::{
-    AuditEntry, AuditRows, FailureText, Finding, InboxDatabase, Layout, Requisites, Severity,
-    TransactionOptions,
+    AuditEntry, AuditRows, FailureText, Finding, InboxDatabase, InspectOptions, SessionConfig,
+    Severity, TransactionOptions,
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
@@ -56,7 +56,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 /// ```
 pub struct Admin<Db: InboxDatabase> {
     pub(super) pool: Pool<Db>,
-    pub(super) layout: Arc<Layout<Db>>,
+    pub(super) session_config: Arc<SessionConfig<Db>>,
     /// The SQL that begins a transaction.
     pub(super) begin: Arc<str>,
     /// What `status` measured itself because no inbox had reported table statistics.
@@ -107,13 +107,13 @@ impl<Db: InboxDatabase> Admin<Db> {
         behind_pooler: bool,
     ) -> Result<Self, AdminError> {
         tables.check()?;
-        let requisites = Requisites {
+        let options = InspectOptions {
             claim_timeout: CLAIM_TIMEOUT,
             max_handler: Duration::ZERO,
             behind_pooler,
         };
-        let mut conn = ClosedUnlessDone::new(pool.acquire().await?);
-        let inspection = match Db::inspect(&mut conn.conn, tables, &requisites).await {
+        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let inspection = match Db::inspect(&mut conn.conn, tables, &options).await {
             // The connection does not match the configuration.
             Err(sqlx::Error::Configuration(problem)) => {
                 let problems = vec![problem.to_string()];
@@ -128,24 +128,24 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
         Ok(Self::new(
             pool,
-            Arc::new(Layout::new(inspection.statements)),
+            Arc::new(SessionConfig::new(inspection.statements)),
         ))
     }
 
     /// Uses the tables that an inbox has already opened.
     pub(crate) fn of(cx: &Context<Db>) -> Self {
-        Self::new(cx.pool.clone(), Arc::clone(&cx.layout))
+        Self::new(cx.pool.clone(), Arc::clone(&cx.session_config))
     }
 
-    fn new(pool: Pool<Db>, layout: Arc<Layout<Db>>) -> Self {
-        let begin = layout.begin_text(&TransactionOptions {
+    fn new(pool: Pool<Db>, session_config: Arc<SessionConfig<Db>>) -> Self {
+        let begin = session_config.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout: CLAIM_TIMEOUT,
             idle_limit: IDLE_LIMIT,
         });
         Self {
             pool,
-            layout,
+            session_config,
             begin,
             cached_stats: Arc::default(),
         }
@@ -162,12 +162,12 @@ impl<Db: InboxDatabase> Admin<Db> {
         behind_transaction_pooler: bool,
     ) -> Result<CheckReport, AdminError> {
         tables.check()?;
-        let requisites = Requisites {
+        let options = InspectOptions {
             claim_timeout: CLAIM_TIMEOUT,
             max_handler: Duration::from_secs(30),
             behind_pooler: behind_transaction_pooler,
         };
-        let inspection = inspect(pool, tables, &requisites, &Clock::new(Duration::ZERO)).await?;
+        let inspection = inspect(pool, tables, &options, &Clock::new(Duration::ZERO)).await?;
         Ok(CheckReport {
             problems: texts(&inspection.findings, Severity::Problem),
             warnings: texts(&inspection.findings, Severity::Warning),
@@ -281,7 +281,7 @@ impl<Db: InboxDatabase> Clone for Admin<Db> {
     fn clone(&self) -> Self {
         Self {
             pool: self.pool.clone(),
-            layout: Arc::clone(&self.layout),
+            session_config: Arc::clone(&self.session_config),
             begin: Arc::clone(&self.begin),
             cached_stats: Arc::clone(&self.cached_stats),
         }

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, Progress};
-use crate::connection::{ClosedUnlessDone, limited};
-use crate::db::{Expiring, InboxDatabase, SurveyRows};
+use crate::connection::{ConnectionGuard, limited};
+use crate::db::{InboxDatabase, PurgeTarget, StatisticsRows};
 use crate::maintenance::Retentions;
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::observe::Clock;
@@ -36,7 +36,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         for (rows, retention, cutoff) in self.cutoffs().await? {
             let counting = self.read(|conn, statements| {
                 Box::pin(async move {
-                    SurveyRows::<Db>::new(conn, *statements)
+                    StatisticsRows::<Db>::new(conn, *statements)
                         .expired(rows, cutoff, MAX_COUNT)
                         .await
                 })
@@ -44,7 +44,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let count = counting.await?;
             expired.rows += count;
             expired.is_capped |= count == MAX_COUNT;
-            if rows == Expiring::Claims {
+            if rows == PurgeTarget::Claims {
                 expired.claim_retention = Some(retention);
             }
         }
@@ -70,12 +70,12 @@ impl<Db: InboxDatabase> Admin<Db> {
             for (rows, _, cutoff) in self.cutoffs().await? {
                 let mut sweep = Sweep::new(rows, policy);
                 loop {
-                    let mut conn = ClosedUnlessDone::new(self.pool.acquire().await?);
+                    let mut conn = ConnectionGuard::new(self.pool.acquire().await?);
                     let batch = sweep.batch(cutoff);
                     let purged = limited(
                         BATCH_LIMIT,
                         "the purge",
-                        self.layout.purge(&mut conn.conn, &batch),
+                        self.session_config.purge(&mut conn.conn, &batch),
                     )
                     .await?;
                     conn.done();
@@ -97,7 +97,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     /// Returns the retention of each kind of row, and its cutoff by the earlier of the database's and the local clock.
-    async fn cutoffs(&self) -> Result<Vec<(Expiring, Duration, SystemTime)>, AdminError> {
+    async fn cutoffs(&self) -> Result<Vec<(PurgeTarget, Duration, SystemTime)>, AdminError> {
         let retentions = self
             .read(|conn, statements| Box::pin(Retentions::read::<Db>(conn, *statements)))
             .await?;

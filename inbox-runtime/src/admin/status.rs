@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{Admin, AdminError};
-use crate::db::{Filed, InboxDatabase, Report, ReportRows, SurveyRows, Unfinished};
+use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
 use crate::settings::Subscription;
@@ -119,7 +119,11 @@ impl<Db: InboxDatabase> Admin<Db> {
     pub async fn status(&self) -> Result<Status, AdminError> {
         let now = self.now().await?;
         let counting = self.read(|conn, statements| {
-            Box::pin(async move { SurveyRows::<Db>::new(conn, *statements).unfinished().await })
+            Box::pin(async move {
+                StatisticsRows::<Db>::new(conn, *statements)
+                    .unfinished()
+                    .await
+            })
         });
         let mut status = Status {
             alerts: Vec::new(),
@@ -171,7 +175,10 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     /// Returns the latest reports of one kind, newest first.
-    async fn reports<R: Report + Send>(&self, limit: u32) -> Result<Vec<Filed<R>>, AdminError> {
+    async fn reports<R: Report + Send>(
+        &self,
+        limit: u32,
+    ) -> Result<Vec<Timestamped<R>>, AdminError> {
         self.read(|conn, statements| {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).all(limit).await })
         })
@@ -193,10 +200,10 @@ fn table_stats(report: &TablesReport) -> Vec<TableStats> {
 
 impl Status {
     /// Adds up `reports`, which must be sorted newest first.
-    fn add_reports(&mut self, reports: Vec<Filed<ProcessReport>>, now: SystemTime) {
+    fn add_reports(&mut self, reports: Vec<Timestamped<ProcessReport>>, now: SystemTime) {
         let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
         let (mut states, mut is_used) = (BTreeMap::new(), BTreeMap::new());
-        for Filed { report, written_at } in reports {
+        for Timestamped { report, written_at } in reports {
             let ago = usize::try_from(this_minute.saturating_sub(report.minute));
             let Some(minute) = ago.ok().and_then(|ago| (MINUTES - 1).checked_sub(ago)) else {
                 continue;

@@ -20,7 +20,7 @@ const MAX_TRIES: usize = 3;
 
 impl<Db: InboxDatabase> Admin<Db> {
     pub(super) fn statements(&self) -> &Db::Statements {
-        self.layout.statements()
+        self.session_config.statements()
     }
 
     /// Runs queries that change nothing.
@@ -84,7 +84,8 @@ impl<Db: InboxDatabase> Admin<Db> {
         Box::pin(async move {
             let (mut kept, mut tries) = (None, 0);
             let result = loop {
-                let mut session = reuse_or_open(&mut kept, &self.pool, &self.layout).await?;
+                let mut session =
+                    reuse_or_open(&mut kept, &self.pool, &self.session_config).await?;
                 let result = transaction(&mut session, &&()).await;
                 kept = rolled_back(session).await;
                 let source = match result {

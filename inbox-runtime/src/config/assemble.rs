@@ -9,7 +9,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
-use crate::db::{InboxDatabase, Layout, TransactionOptions};
+use crate::db::{InboxDatabase, SessionConfig, TransactionOptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, DIRECT, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
     Route, SourceChecks, Subscriber, UNROUTED_LANE,
@@ -35,7 +35,7 @@ const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 /// `inspected` has an entry for each source. `None` only for values that the checks refuse.
 pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
-    layout: Layout<Db>,
+    session_config: SessionConfig<Db>,
     clock: Clock,
     inspected: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
@@ -51,7 +51,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers = candidates.map(|candidate| register(&config, &layout, &consumers, candidate));
+    let handlers =
+        candidates.map(|candidate| register(&config, &session_config, &consumers, candidate));
     let unrouted = Arc::new(Counters::new(""));
     let any_source = Route {
         source: String::new(),
@@ -103,12 +104,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
         concurrency,
         state: config.state,
         pool: config.pool,
-        begin: layout.begin_text(&TransactionOptions {
+        begin: session_config.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout: config.settings.claim_timeout,
             idle_limit: IDLE_MARGIN,
         }),
-        layout: Arc::new(layout),
+        session_config: Arc::new(session_config),
         exclusive: [Exclusive::default(), Exclusive::default()],
         published: Notify::new(),
         without_relay: relay.is_none().then(Once::new),
@@ -223,13 +224,13 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
 
 fn register<Db: InboxDatabase>(
     config: &Config<Db>,
-    layout: &Layout<Db>,
+    session_config: &SessionConfig<Db>,
     consumers: &[&str],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
     let begin = |claim_timeout| {
-        layout.begin_text(&TransactionOptions {
+        session_config.begin_text(&TransactionOptions {
             isolation: spec.isolation,
             claim_timeout,
             idle_limit: spec.timeout.saturating_add(IDLE_MARGIN),

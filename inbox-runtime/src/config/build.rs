@@ -11,7 +11,7 @@ use inbox_core::{BrokerInfo, ConsumerLimits, Source};
 use super::assemble::assemble;
 use super::checks;
 use super::values::Config;
-use crate::db::{InboxDatabase, Inspection, Layout, Requisites, Severity};
+use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
 use crate::dispatch::{SourceChecks, Storable};
 use crate::inbox::Inbox;
 use crate::maintenance::{inspect, migrate_tables};
@@ -51,13 +51,13 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             for entry in config.routing_table() {
                 tracing::info!("subscription: {entry}");
             }
-            let layout = Layout::new(inspection.statements).publishing(
+            let session_config = SessionConfig::new(inspection.statements).publishing(
                 config.publishers.first().cloned(),
-                inspection.largest_payload.0,
+                inspection.max_payload.0,
                 config.settings.listen_notify,
             );
-            let layout = layout.with_fault(config.fault.clone());
-            assemble(config, layout, clock, inspected)
+            let session_config = session_config.with_fault(config.fault.clone());
+            assemble(config, session_config, clock, inspected)
         }
         _ => None,
     };
@@ -92,12 +92,12 @@ async fn inspect_database<Db: InboxDatabase>(
     {
         return Err(vec![format!("migrate_on_start: {}", with_causes(&error))]);
     }
-    let requisites = Requisites {
+    let options = InspectOptions {
         claim_timeout: settings.claim_timeout,
         max_handler: config.max_timeout(),
         behind_pooler: settings.behind_pooler,
     };
-    inspect(pool, tables, &requisites, clock)
+    inspect(pool, tables, &options, clock)
         .await
         .map_err(|error| vec![not_inspected(&error)])
 }
@@ -136,8 +136,8 @@ fn source_checks<Db: InboxDatabase>(
         redelivery_window: stated.map(|(_, window)| *window).max(),
         storable: inspection.map(|inspection| Storable {
             database: Db::NAME,
-            bytes: inspection.largest_payload.0,
-            limited_by: inspection.largest_payload.1,
+            bytes: inspection.max_payload.0,
+            limited_by: inspection.max_payload.1,
         }),
         warned: Vec::new(),
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::claim::{BY_KEY, ClaimKey, Counted};
+use super::claim::{AttemptCounts, BY_KEY, ClaimKey};
 use super::dialect::Dialect;
 use crate::db::dead_letter::FailureText;
 
@@ -13,7 +13,7 @@ pub(crate) async fn record<Db: Dialect>(
     key: ClaimKey<'_>,
     failure: Option<&FailureText>,
     starts: i8,
-) -> sqlx::Result<Counted> {
+) -> sqlx::Result<AttemptCounts> {
     let upsert = Db::sql(statements).count_attempt.fill(&[
         ("failures", if failure.is_some() { "1" } else { "0" }),
         ("starts", &starts.to_string()),
@@ -33,7 +33,7 @@ pub(crate) async fn record<Db: Dialect>(
         ))
     };
     let row = counts.one(conn).await?;
-    Ok(Counted::new(row.integer(0)?, row.integer(1)?))
+    Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?))
 }
 
 /// The age of a message's row, which must exist.

@@ -21,7 +21,7 @@ pub(super) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
 pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
 
 /// The answer to claims that followed the end of another transaction, if they were made. Their error is theirs alone.
-pub(crate) type NextClaimed = Option<sqlx::Result<Vec<Claimed>>>;
+pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
 
 /// How a database claims messages.
 pub(crate) trait Claiming: Sessions {
@@ -31,7 +31,7 @@ pub(crate) trait Claiming: Sessions {
         statements: &Self::Statements,
         state: &mut Self::State,
         claims: &Claims<'_>,
-    ) -> impl Future<Output = sqlx::Result<Vec<Claimed>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<ClaimOutcome>>> + Send;
 
     /// What exists under keys of one consumer that could not be claimed, in their order.
     fn existing(
@@ -39,7 +39,7 @@ pub(crate) trait Claiming: Sessions {
         statements: &Self::Statements,
         state: &mut Self::State,
         keys: &[ClaimKey<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<Existing>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send;
 
     /// Like [`existing`](Self::existing), and rolls back. A database may claim `next` in the same round trip.
     fn skip(
@@ -48,7 +48,7 @@ pub(crate) trait Claiming: Sessions {
         state: &mut Self::State,
         keys: &[ClaimKey<'_>],
         _next: Option<&Claims<'_>>,
-    ) -> impl Future<Output = sqlx::Result<(Vec<Existing>, NextClaimed)>> + Send {
+    ) -> impl Future<Output = sqlx::Result<(Vec<ExistingClaim>, NextClaimed)>> + Send {
         async move {
             let existing = Self::existing(conn, statements, state, keys).await?;
             Self::roll_back(conn, statements, state).await?;
@@ -104,11 +104,11 @@ pub(super) fn is_blocking() -> String {
 }
 
 /// A won claim, from a row that begins with its attempts, starts, and whether it is dead or parked.
-pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<Claimed> {
-    let dead = row.flag(2)?.then_some(Kept::Dead);
-    let parked = row.flag(3)?.then_some(Kept::Parked);
-    Ok(Claimed::Won {
-        counted: Counted::new(row.integer(0)?, row.integer(1)?),
+pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<ClaimOutcome> {
+    let dead = row.flag(2)?.then_some(StoredAs::Dead);
+    let parked = row.flag(3)?.then_some(StoredAs::Parked);
+    Ok(ClaimOutcome::Won {
+        counted: AttemptCounts::new(row.integer(0)?, row.integer(1)?),
         kept: dead.or(parked),
         mark: Some(mark),
     })
@@ -192,7 +192,7 @@ pub(super) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
 /// The claims of one transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Claims<'a> {
-    /// The text that begins the transaction, of [`Layout::begin_text`](crate::db::Layout::begin_text).
+    /// The text that begins the transaction, of [`SessionConfig::begin_text`](crate::db::SessionConfig::begin_text).
     pub begin: &'a Arc<str>,
     /// What is claimed in it: at least one message, all of one consumer, of different ids and in the order of
     /// their bytes, so that two sessions never wait for each other.
@@ -202,7 +202,7 @@ pub struct Claims<'a> {
 /// What is there under a key that could not be claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Existing {
+pub enum ExistingClaim {
     /// Nothing: a purge came in between, or something swallows claims.
     Absent,
     /// The claim of a message that was processed.
@@ -217,13 +217,13 @@ pub enum Existing {
 /// The answer to a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Claimed {
+pub enum ClaimOutcome {
     /// The message is ours to process.
     Won {
         /// What is counted against it so far.
-        counted: Counted,
+        counted: AttemptCounts,
         /// Whether it is parked or a dead letter already.
-        kept: Option<Kept>,
+        kept: Option<StoredAs>,
         /// What [`Session::find_claim`](crate::db::Session::find_claim) recognises this transaction by.
         mark: Option<String>,
     },
@@ -235,14 +235,14 @@ pub enum Claimed {
 /// What is counted against a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct Counted {
+pub struct AttemptCounts {
     /// Its failures.
     pub attempts: u32,
     /// Starts of an attempt that nobody saw end: each may have ended its process.
     pub starts: u32,
 }
 
-impl Counted {
+impl AttemptCounts {
     /// So many failures and starts.
     pub(crate) const fn new(attempts: u32, starts: u32) -> Self {
         Self { attempts, starts }
@@ -262,7 +262,7 @@ impl Counted {
 /// Where a consumer keeps a message that it could not process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Kept {
+pub enum StoredAs {
     /// As an open dead letter.
     Dead,
     /// Stored, or parked for its next attempt.

@@ -17,7 +17,7 @@ pub(crate) trait Committing: Claiming {
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
         next: Option<&Claims<'_>>,
     ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
 
@@ -30,11 +30,11 @@ pub(crate) trait Committing: Claiming {
 
     /// Runs the fence and checks deferred constraints, without committing. The error is what
     /// [`fence_and_commit`](Self::fence_and_commit) would have answered.
-    fn fence_rehearsal(
+    fn fence_dry_run(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
     ) -> impl Future<Output = Result<(), CommitOutcome>> + Send;
 
     /// Whether the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
@@ -78,13 +78,13 @@ pub(crate) async fn savepoint<Db: Driver>(
 
 /// What the handlers of a transaction are done with.
 #[derive(Debug, Clone, Copy)]
-pub struct Done<'a> {
+pub struct CommitRequest<'a> {
     /// The claims that the transaction has won.
     pub keys: &'a [ClaimKey<'a>],
     /// The stored messages among them, which it marks as done.
     pub leases: &'a [Lease],
     /// What is remembered with its claim, which is then the only one.
-    pub answer: Option<&'a Response>,
+    pub response: Option<&'a Response>,
     /// Whether anything is counted against any of them.
     pub have_failures: bool,
     /// The level at which the transaction runs.
@@ -93,7 +93,7 @@ pub struct Done<'a> {
     pub is_durable: bool,
 }
 
-impl<'a> Done<'a> {
+impl<'a> CommitRequest<'a> {
     /// The keys that may have a row of attempts.
     pub(super) const fn keys_with_failures(&self) -> &[ClaimKey<'a>] {
         if self.have_failures { self.keys } else { &[] }

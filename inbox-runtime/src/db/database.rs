@@ -5,9 +5,9 @@ use sqlx::Pool;
 
 use super::commit::Committing;
 use super::dead_letters::DeadLetterStore;
-use super::inspect::{Inspection, Requisites};
+use super::inspect::{InspectOptions, Inspection};
 use super::migrate::MigrationError;
-use super::retention::Retention;
+use super::retention::Purging;
 use super::stored::lease::Leasing;
 use super::stored::notify::Notifying;
 use super::stored::order::Advancing;
@@ -31,7 +31,7 @@ pub trait InboxDatabase: Database + Storage {}
 /// The runtime decides the order of the stages, and the database provides their statements. All times come from the
 /// database's clock.
 pub(crate) trait Storage:
-    Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Retention
+    Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Purging
 {
     /// How many workers may write at once, where the database itself is the limit.
     const MAX_CONCURRENCY: Option<usize>;
@@ -56,7 +56,7 @@ pub(crate) trait Storage:
     fn inspect(
         conn: &mut Self::Connection,
         tables: &Tables,
-        requisites: &Requisites,
+        options: &InspectOptions,
     ) -> impl Future<Output = sqlx::Result<Inspection<Self>>> + Send;
 
     /// Whether connections of this pool are seen to share sessions of the server, as they do behind a pooler in

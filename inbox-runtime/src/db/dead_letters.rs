@@ -138,7 +138,7 @@ pub(crate) trait DeadLetterStore: Dialect {
     }
 
     /// An open entry other than `id` that blocks the message of this key.
-    fn dead_letter_beside(
+    fn other_dead_letter(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         key: ClaimKey<'_>,

@@ -58,7 +58,7 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
 
     /// The condition that the time in `column` has come at `moment`.
     #[must_use]
-    fn has_come(column: &str, moment: &str) -> String {
+    fn is_reached(column: &str, moment: &str) -> String {
         format!("{column} <= {moment}")
     }
 
@@ -145,9 +145,9 @@ impl fmt::Display for Hex<'_> {
     }
 }
 
-/// A subquery that counts what follows FROM, and stops at `most`.
-pub(super) fn count_up_to(most: u64, rows: &str) -> String {
-    format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {most}) AS counted)")
+/// A subquery that counts what follows FROM, and stops at `limit`.
+pub(super) fn count_up_to(limit: u64, rows: &str) -> String {
+    format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {limit}) AS counted)")
 }
 
 /// The microseconds since a time.

@@ -149,12 +149,14 @@ impl<'a, Db: Driver> Query<'a, Db> {
 
     /// Runs it and returns how many rows it changed.
     pub(super) async fn execute(self, conn: &mut Db::Connection) -> sqlx::Result<u64> {
-        let answers = Answers::<Db>::read(Db::send_query(conn, self)).await;
-        answers.error.map_or(Ok(answers.rows_affected), Err)
+        let results = QueryResults::<Db>::read(Db::send_query(conn, self)).await;
+        results.error.map_or(Ok(results.rows_affected), Err)
     }
 
     pub(super) async fn all(self, conn: &mut Db::Connection) -> sqlx::Result<Vec<Row<Db>>> {
-        Answers::read(Db::send_query(conn, self)).await.into_rows()
+        QueryResults::read(Db::send_query(conn, self))
+            .await
+            .into_rows()
     }
 
     pub(super) async fn optional(self, conn: &mut Db::Connection) -> sqlx::Result<Option<Row<Db>>> {
@@ -236,7 +238,7 @@ impl<Db: Driver> Row<Db> {
 }
 
 /// The answers to a text of several statements. The server stops at the first error.
-pub(super) struct Answers<Db: Driver> {
+pub(super) struct QueryResults<Db: Driver> {
     pub(super) rows: Vec<Row<Db>>,
     /// How many statements succeeded, which tells the one that failed.
     pub(super) completed: usize,
@@ -244,14 +246,14 @@ pub(super) struct Answers<Db: Driver> {
     pub(super) error: Option<sqlx::Error>,
 }
 
-impl<Db: Driver> Answers<Db> {
+impl<Db: Driver> QueryResults<Db> {
     /// Sends a text and reads all that comes back.
     pub(super) async fn to(conn: &mut Db::Connection, text: impl Into<String>) -> Self {
         Self::read(Db::send_text(conn, text.into())).await
     }
 
     async fn read(mut replies: Replies<'_, Db>) -> Self {
-        let mut answers = Self {
+        let mut results = Self {
             rows: Vec::new(),
             completed: 0,
             rows_affected: 0,
@@ -260,17 +262,17 @@ impl<Db: Driver> Answers<Db> {
         while let Some(reply) = replies.next().await {
             match reply {
                 Ok(Either::Left(result)) => {
-                    answers.completed += 1;
-                    answers.rows_affected += Db::rows_affected(&result);
+                    results.completed += 1;
+                    results.rows_affected += Db::rows_affected(&result);
                 }
-                Ok(Either::Right(row)) => answers.rows.push(Row(row)),
+                Ok(Either::Right(row)) => results.rows.push(Row(row)),
                 Err(error) => {
-                    answers.error = Some(error);
+                    results.error = Some(error);
                     break;
                 }
             }
         }
-        answers
+        results
     }
 
     pub(super) fn into_rows(self) -> sqlx::Result<Vec<Row<Db>>> {
@@ -283,7 +285,10 @@ pub(super) async fn run<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
 ) -> sqlx::Result<()> {
-    Answers::<Db>::to(conn, text).await.into_rows().map(drop)
+    QueryResults::<Db>::to(conn, text)
+        .await
+        .into_rows()
+        .map(drop)
 }
 
 /// Runs a text without parameters, and returns how many rows it changed.
@@ -291,9 +296,9 @@ pub(super) async fn changed<Db: Driver>(
     conn: &mut Db::Connection,
     text: String,
 ) -> sqlx::Result<usize> {
-    let answers = Answers::<Db>::to(conn, text).await;
-    let rows = usize::try_from(answers.rows_affected).unwrap_or(usize::MAX);
-    answers.error.map_or(Ok(rows), Err)
+    let results = QueryResults::<Db>::to(conn, text).await;
+    let rows = usize::try_from(results.rows_affected).unwrap_or(usize::MAX);
+    results.error.map_or(Ok(rows), Err)
 }
 
 /// Runs a text without parameters that returns one row.
@@ -301,7 +306,7 @@ pub(super) async fn one_row<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
 ) -> sqlx::Result<Row<Db>> {
-    let mut rows = Answers::to(conn, text).await.into_rows()?;
+    let mut rows = QueryResults::to(conn, text).await.into_rows()?;
     rows.pop().ok_or(sqlx::Error::RowNotFound)
 }
 

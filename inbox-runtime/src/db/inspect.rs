@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::dialect::Dialect;
 
 /// How many bytes a statement may need besides the payload.
-pub(super) const BESIDE_PAYLOAD: u64 = 1024 * 1024;
+pub(super) const STATEMENT_OVERHEAD: u64 = 1024 * 1024;
 
 /// What the runtime will ask of the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Requisites {
+pub(crate) struct InspectOptions {
     /// How long a claim may wait for a copy in work elsewhere.
     pub(crate) claim_timeout: Duration,
     /// The longest time limit of a handler.
@@ -26,7 +26,7 @@ pub(crate) struct Inspection<Db: Dialect> {
     /// Statements for the tables as they are.
     pub(crate) statements: Db::Statements,
     /// The largest payload that can be stored beside its properties and headers, in bytes, and what limits it.
-    pub(crate) largest_payload: (u64, &'static str),
+    pub(crate) max_payload: (u64, &'static str),
 }
 
 /// One thing that start-up should report.

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `migrate`, `schema`, `inspect` | start-up: create the tables, check them, check the settings |
 //! | `session` | a worker's connection: begin, roll back, clean up after a handler |
-//! | `checkout` | any other connection: closed unless its work came to an end |
+//! | `guard` | any other connection: closed unless its work came to an end |
 //! | `claim` | claim messages, and look at the claims that exist |
 //! | `commit` | fence and commit a handler's transaction |
 //! | `attempts`, `dead_letters` | failures: count, give up |
@@ -18,7 +18,7 @@
 //! | `consumers` | each consumer's retention, id rules and pause |
 //! | `retention` | the purge |
 //! | `filter`, `audit` | what an operator selects; the log of their changes |
-//! | `reports`, `survey` | what inboxes tell operators; how large the tables are |
+//! | `reports`, `statistics` | what inboxes tell operators; how large the tables are |
 //! | `testing` | what the testing kit reads, and its clock |
 //! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
 
@@ -30,10 +30,8 @@
     allow(dead_code, unused_imports, unused_macros)
 )]
 
-mod answer;
 mod attempts;
 mod audit;
-mod checkout;
 mod claim;
 mod commit;
 mod consumers;
@@ -43,6 +41,7 @@ mod dead_letters;
 mod dialect;
 mod driver;
 mod filter;
+mod guard;
 mod inspect;
 mod lock;
 mod migrate;
@@ -52,25 +51,25 @@ mod outbox;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
+mod response;
 mod retention;
 mod schema;
 mod session;
 mod sql;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+mod statistics;
 mod steps;
 mod stored;
-mod survey;
 mod testing;
 mod time;
 mod worker_session;
 
 pub use audit::AuditEntry;
 pub(crate) use audit::AuditRows;
-pub(crate) use checkout::ClosedUnlessDone;
-pub use claim::{Claim, ClaimKey, Claimed, Claims};
-pub(crate) use claim::{Counted, Existing, FoundClaim, Kept};
-pub use commit::{CommitOutcome, Done};
+pub(crate) use claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
+pub use claim::{Claim, ClaimKey, ClaimOutcome, Claims};
+pub use commit::{CommitOutcome, CommitRequest};
 pub(crate) use consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub use database::InboxDatabase;
 pub use dead_letter::{
@@ -78,22 +77,23 @@ pub use dead_letter::{
     UnknownReason,
 };
 pub use filter::{DeadLetterState, Filter};
-pub(crate) use inspect::{Finding, Inspection, Requisites, Severity};
+pub(crate) use guard::ConnectionGuard;
+pub(crate) use inspect::{Finding, InspectOptions, Inspection, Severity};
 pub use migrate::MigrationError;
 pub(crate) use migrate::migrations;
-pub(crate) use outbox::{Fate, OutboxRows, Round, RoundBegin, Unsent};
 pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
-pub(crate) use reports::{Filed, Report, ReportRows};
-pub(crate) use retention::{Expiring, PurgeBatch, PurgePosition, Purged};
+pub(crate) use outbox::{OutboxMessage, OutboxRows, PublishOutcome, Round, RoundBegin};
+pub(crate) use reports::{Report, ReportRows, Timestamped};
+pub(crate) use retention::{PurgeBatch, PurgePosition, PurgeTarget, Purged};
 pub use session::TransactionOptions;
+pub use statistics::Unfinished;
+pub(crate) use statistics::{StatisticsRows, TableSize};
 pub(crate) use steps::{StepLease, StepRows, StepState};
-pub(crate) use stored::{
-    Aggregate, Ended, Ending, Heard, Known, Lease, LeaseTerms, LeasedMessage, Received, RowKey,
-    Scan, StoredContent, StoredRows, Turn, WaitingMessage,
-};
 pub use stored::{BlockedKey, ReplayRecord, ReplayRequest};
+pub(crate) use stored::{
+    Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
+    RowKey, Scan, StoredContent, StoredCopy, StoredKey, StoredRows, WaitingMessage,
+};
 pub use stored::{StoredEntry, WaitingEntry};
-pub use survey::Unfinished;
-pub(crate) use survey::{SurveyRows, TableSize};
 pub(crate) use testing::TestRows;
-pub use worker_session::{Layout, Session};
+pub use worker_session::{Session, SessionConfig};

@@ -17,7 +17,7 @@ pub(crate) trait Report: Serialize + DeserializeOwned {
 
 /// A document with its row.
 #[derive(Debug, Clone)]
-pub(crate) struct Filed<R> {
+pub(crate) struct Timestamped<R> {
     /// By the database's clock.
     pub(crate) written_at: SystemTime,
     /// The document.
@@ -71,9 +71,9 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     }
 
     /// The documents of a kind, the latest first. Those that this version cannot read are left out.
-    pub(crate) async fn all<R: Report>(&mut self, most: u32) -> sqlx::Result<Vec<Filed<R>>> {
+    pub(crate) async fn all<R: Report>(&mut self, limit: u32) -> sqlx::Result<Vec<Timestamped<R>>> {
         let select = Query::<Db>::new(format!(
-            "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {most}",
+            "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {limit}",
             Db::epoch_microseconds("written_at"),
             self.table,
         ));
@@ -81,7 +81,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         for row in select.id(R::KIND).all(self.conn).await? {
             if let Ok(report) = serde_json::from_slice(&row.bytes(1)?) {
                 let written_at = moment(row.integer(0)?);
-                all.push(Filed { written_at, report });
+                all.push(Timestamped { written_at, report });
             }
         }
         Ok(all)

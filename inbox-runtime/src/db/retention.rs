@@ -7,13 +7,13 @@ use super::driver::one_row;
 use super::time::moment;
 
 /// How long a batch waits for a lock: whoever holds it has more important things to do.
-pub(super) const LOCK_WAIT: Duration = Duration::from_secs(1);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a statement of a batch may take: it would keep its locks even after its client is gone.
-pub(super) const STATEMENT_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Removes what is older than the retention, in batches.
-pub(crate) trait Retention: Dialect {
+pub(crate) trait Purging: Dialect {
     /// Reads the database's clock.
     fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
         async move {
@@ -44,7 +44,7 @@ pub(crate) trait Retention: Dialect {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PurgeBatch<'a> {
     /// Which rows.
-    pub(crate) rows: Expiring,
+    pub(crate) rows: PurgeTarget,
     /// Rows from before this time have expired. The batch itself reads no clock.
     pub(crate) cutoff: SystemTime,
     /// How many rows it examines, and so removes, at most.
@@ -57,7 +57,7 @@ pub(crate) struct PurgeBatch<'a> {
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
-pub(crate) enum Expiring {
+pub(crate) enum PurgeTarget {
     /// Claims, by the time at which they were made.
     Claims,
     /// Counted failures, by the time of the last one.
@@ -70,7 +70,7 @@ pub(crate) enum Expiring {
     Steps,
 }
 
-impl Expiring {
+impl PurgeTarget {
     /// Their table, and the column with their time.
     pub(super) fn table_and_time(self, tables: &TableNames) -> (&str, &'static str) {
         match self {
@@ -132,8 +132,8 @@ pub(crate) enum Purged {
 
 /// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
 /// for all consumers, and a stored message that is not done needs itself.
-pub(super) fn is_needed(rows: Expiring, tables: &TableNames) -> String {
-    if rows == Expiring::Sent {
+pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
+    if rows == PurgeTarget::Sent {
         return "FALSE".to_owned();
     }
     format!(

@@ -10,7 +10,7 @@ use sqlx::Pool;
 use super::dialect::Dialect;
 
 /// How long ending a statement over another connection may take.
-pub(super) const INTERRUPT_LIMIT: Duration = Duration::from_secs(10);
+pub(super) const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a transaction must state when it begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::StepAnswer;
+use inbox_core::__private::StepResult;
 use inbox_core::PayloadHash;
 
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
@@ -36,16 +36,16 @@ impl StepLease {
 #[derive(Debug)]
 pub(crate) enum StepState {
     /// An earlier attempt has made the call.
-    Answered {
+    Completed {
         /// What it got.
-        answer: StepAnswer,
+        result: StepResult,
         /// Of the message that it had, which may have been another one with this id.
         payload_hash: Option<Vec<u8>>,
     },
     /// This one may make it.
     Leased,
     /// Another makes it now.
-    Elsewhere,
+    Busy,
 }
 
 /// The steps of one message, in the open transaction.
@@ -70,19 +70,19 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// The answer of a step, if it has one.
-    pub(crate) async fn answer(&mut self, step: &str) -> sqlx::Result<Option<StepAnswer>> {
+    pub(crate) async fn result(&mut self, step: &str) -> sqlx::Result<Option<StepResult>> {
         Ok(match self.state(step).await? {
-            StepState::Answered { answer, .. } => Some(answer),
+            StepState::Completed { result, .. } => Some(result),
             _ => None,
         })
     }
 
     /// Whether somebody makes a call for this message now.
-    pub(crate) async fn is_leased(&mut self, longest: Duration) -> sqlx::Result<bool> {
+    pub(crate) async fn is_leased(&mut self, max_lease: Duration) -> sqlx::Result<bool> {
         let select = format!(
-            "SELECT 1 FROM {} WHERE {BY_KEY} AND answer IS NULL AND NOT ({}) LIMIT 1",
+            "SELECT 1 FROM {} WHERE {BY_KEY} AND result IS NULL AND NOT ({}) LIMIT 1",
             self.table,
-            has_run_out::<Db>(longest)
+            is_expired::<Db>(max_lease)
         );
         Ok(self.query(select).optional(self.conn).await?.is_some())
     }
@@ -90,15 +90,15 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     /// Of a step that is not ours.
     async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
         let select = format!(
-            "SELECT signature, answer, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND answer IS NOT NULL",
+            "SELECT signature, result, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND result IS NOT NULL",
             self.table
         );
         let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
-            return Ok(StepState::Elsewhere);
+            return Ok(StepState::Busy);
         };
         let (signature, json) = (row.text(0)?, row.bytes(1)?);
-        Ok(StepState::Answered {
-            answer: StepAnswer { signature, json },
+        Ok(StepState::Completed {
+            result: StepResult { signature, json },
             payload_hash: row.optional_bytes(2)?,
         })
     }
@@ -109,11 +109,11 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
         let is_free = format!(
             "leased_by = {token} OR {}",
-            has_run_out::<Db>(lease.duration)
+            is_expired::<Db>(lease.duration)
         );
         let update = format!(
             "UPDATE {} SET leased_by = {token}, leased_until = {until}, written_at = {now} \
-             WHERE {BY_KEY} AND step = $3 AND answer IS NULL AND ({is_free})",
+             WHERE {BY_KEY} AND step = $3 AND result IS NULL AND ({is_free})",
             self.table
         );
         if self.query(update).id(step).execute(self.conn).await? > 0 {
@@ -123,30 +123,30 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
-    pub(crate) async fn remember(
+    pub(crate) async fn store(
         &mut self,
         step: &str,
         lease: StepLease,
-        answer: &StepAnswer,
+        result: &StepResult,
         payload_hash: &PayloadHash,
-    ) -> sqlx::Result<StepAnswer> {
+    ) -> sqlx::Result<StepResult> {
         self.lock(step, lease).await?;
         let update = format!(
-            "UPDATE {} SET signature = $4, answer = $5, payload_hash = $6, written_at = {} \
-             WHERE {BY_KEY} AND step = $3 AND answer IS NULL",
+            "UPDATE {} SET signature = $4, result = $5, payload_hash = $6, written_at = {} \
+             WHERE {BY_KEY} AND step = $3 AND result IS NULL",
             self.table,
             Db::CURRENT_TIME
         );
         let update = self
             .query(update)
             .id(step)
-            .text(&*answer.signature)
-            .bytes(&answer.json)
+            .text(&*result.signature)
+            .bytes(&result.json)
             .bytes(payload_hash.as_bytes());
         if update.execute(self.conn).await? > 0 {
-            return Ok(answer.clone());
+            return Ok(result.clone());
         }
-        self.answer(step).await?.ok_or(sqlx::Error::RowNotFound)
+        self.result(step).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
     /// Lets the lease of the steps that have no answer yet last for its duration from now.
@@ -156,14 +156,14 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             self.table,
             lease.until::<Db>(),
             Db::CURRENT_TIME,
-            are_unanswered(lease)
+            are_incomplete(lease)
         );
         self.query(update).execute(self.conn).await.map(drop)
     }
 
     /// Ends it, so that the next attempt need not wait.
     pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
-        let delete = format!("DELETE FROM {} WHERE {}", self.table, are_unanswered(lease));
+        let delete = format!("DELETE FROM {} WHERE {}", self.table, are_incomplete(lease));
         self.query(delete).execute(self.conn).await.map(drop)
     }
 
@@ -192,15 +192,15 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
 }
 
 /// A lease from the future was dated by a clock that has been set back since.
-fn has_run_out<Db: Dialect>(longest: Duration) -> String {
-    let future = Db::now_plus(&longest.as_micros().to_string());
-    let is_over = Db::has_come("leased_until", Db::CURRENT_TIME);
+fn is_expired<Db: Dialect>(max_lease: Duration) -> String {
+    let future = Db::now_plus(&max_lease.as_micros().to_string());
+    let is_over = Db::is_reached("leased_until", Db::CURRENT_TIME);
     format!("{is_over} OR written_at > {future}")
 }
 
-fn are_unanswered(lease: StepLease) -> String {
+fn are_incomplete(lease: StepLease) -> String {
     format!(
-        "{BY_KEY} AND answer IS NULL AND leased_by = {}",
+        "{BY_KEY} AND result IS NULL AND leased_by = {}",
         lease.token()
     )
 }

@@ -13,19 +13,19 @@ use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
 use crate::db::{
-    ClaimKey, Claimed, Claims, CommitOutcome, Counted, Done, Existing, FoundClaim, InboxDatabase,
-    LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged, RoundBegin, StepRows, StoredRows,
-    TransactionOptions, answer, attempts, commit,
+    AttemptCounts, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, ExistingClaim,
+    FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged,
+    RoundBegin, StepRows, StoredRows, TransactionOptions, attempts, commit, response,
 };
 
 /// The statements of one inbox, resolved at start-up and shared by its sessions.
-pub struct Layout<Db: InboxDatabase> {
+pub struct SessionConfig<Db: InboxDatabase> {
     statements: Db::Statements,
     target: Arc<Target>,
     fault: Option<Arc<StatementFault>>,
 }
 
-impl<Db: InboxDatabase> Layout<Db> {
+impl<Db: InboxDatabase> SessionConfig<Db> {
     /// A layout from what start-up found.
     pub(crate) fn new(statements: Db::Statements) -> Self {
         let tables = Db::table_names(&statements);
@@ -44,14 +44,14 @@ impl<Db: InboxDatabase> Layout<Db> {
     pub(crate) fn publishing(
         mut self,
         publisher: Option<Arc<dyn Publisher>>,
-        largest_payload: u64,
+        max_payload: u64,
         notifies: bool,
     ) -> Self {
         self.target = Arc::new(Target {
             outbox: self.target.outbox.clone(),
             publisher,
             notifies,
-            largest_payload,
+            max_payload,
         });
         self
     }
@@ -75,8 +75,8 @@ impl<Db: InboxDatabase> Layout<Db> {
     }
 
     /// How many bytes the database takes as one value.
-    pub(crate) fn largest_payload(&self) -> u64 {
-        self.target.largest_payload
+    pub(crate) fn max_payload(&self) -> u64 {
+        self.target.max_payload
     }
 
     /// Runs one batch of a purge on a connection of the pool, in a transaction of its own.
@@ -93,9 +93,11 @@ impl<Db: InboxDatabase> Layout<Db> {
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Layout<Db> {
+impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Layout").field(&self.statements).finish()
+        f.debug_tuple("SessionConfig")
+            .field(&self.statements)
+            .finish()
     }
 }
 
@@ -110,7 +112,7 @@ impl<Db: InboxDatabase> fmt::Debug for Layout<Db> {
 /// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
     tx: WorkerTx<Db>,
-    layout: Arc<Layout<Db>>,
+    session_config: Arc<SessionConfig<Db>>,
     state: Db::State,
     /// Whether the open transaction has a savepoint for a message.
     has_savepoint: bool,
@@ -120,13 +122,20 @@ pub struct Session<Db: InboxDatabase> {
 /// From the pool and back to it.
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
-    pub async fn open(pool: &Pool<Db>, layout: Arc<Layout<Db>>) -> sqlx::Result<Self> {
+    pub async fn open(
+        pool: &Pool<Db>,
+        session_config: Arc<SessionConfig<Db>>,
+    ) -> sqlx::Result<Self> {
         let conn = pool.acquire().await?;
-        let mut tx = WorkerTx::new(conn, Arc::clone(&layout.target), layout.fault.clone());
-        let state = Db::prepare(tx.conn(), &layout.statements, pool).await?;
+        let mut tx = WorkerTx::new(
+            conn,
+            Arc::clone(&session_config.target),
+            session_config.fault.clone(),
+        );
+        let state = Db::prepare(tx.conn(), &session_config.statements, pool).await?;
         Ok(Self {
             tx,
-            layout,
+            session_config,
             state,
             has_savepoint: false,
             is_interrupted: false,
@@ -168,28 +177,35 @@ impl<Db: InboxDatabase> Session<Db> {
         if self.tx.take_dirty() {
             Db::mark_dirty(&mut self.state);
         }
-        (self.tx.conn(), &self.layout.statements, &mut self.state)
+        (
+            self.tx.conn(),
+            &self.session_config.statements,
+            &mut self.state,
+        )
     }
 }
 
 /// The transaction of handlers.
 impl<Db: InboxDatabase> Session<Db> {
     /// Begins a transaction and makes its claims as the first thing in it. Answers in their order.
-    pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<Claimed>> {
+    pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<ClaimOutcome>> {
         self.forget_transaction();
         let (conn, statements, state) = self.parts();
         Db::claim(conn, statements, state, claims).await
     }
 
     /// What exists under keys that could not be claimed, in their order.
-    pub(crate) async fn existing(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<Vec<Existing>> {
+    pub(crate) async fn existing(
+        &mut self,
+        keys: &[ClaimKey<'_>],
+    ) -> sqlx::Result<Vec<ExistingClaim>> {
         let (conn, statements, state) = self.parts();
         Db::existing(conn, statements, state, keys).await
     }
 
     /// The answer that is remembered with a claim; an error if there is no such claim.
-    pub(crate) async fn answer(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
-        answer::recall::<Db>(self.tx.conn(), &self.layout.statements, key).await
+    pub(crate) async fn response(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
+        response::load::<Db>(self.tx.conn(), &self.session_config.statements, key).await
     }
 
     /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.
@@ -197,7 +213,7 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
-    ) -> sqlx::Result<(Vec<Existing>, NextClaimed)> {
+    ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
         let (conn, statements, state) = self.parts();
         let (existing, claimed) = Db::skip(conn, statements, state, keys, next).await?;
         Ok((existing, self.claim_next(next, claimed).await))
@@ -240,7 +256,7 @@ impl<Db: InboxDatabase> Session<Db> {
     /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session must be dropped.
     pub async fn fence_and_commit(
         &mut self,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         let (conn, statements, state) = self.parts();
@@ -250,15 +266,18 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Like [`claim`](Self::claim), for a transaction that nobody can commit.
-    pub(crate) async fn begin_rehearsal(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
+    pub(crate) async fn begin_dry_run(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
         self.claim(claims).await?;
         Db::forbid_commit(self.tx.conn()).await
     }
 
     /// Finds out whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
-    pub(crate) async fn fence_rehearsal(&mut self, done: &Done<'_>) -> Result<(), CommitOutcome> {
+    pub(crate) async fn fence_dry_run(
+        &mut self,
+        done: &CommitRequest<'_>,
+    ) -> Result<(), CommitOutcome> {
         let (conn, statements, state) = self.parts();
-        Db::fence_rehearsal(conn, statements, state, done).await
+        Db::fence_dry_run(conn, statements, state, done).await
     }
 
     /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
@@ -298,7 +317,7 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// What kind of database error made a handler fail, if one did: found in the source chain of what it returned,
     /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
-    pub(crate) fn cause_of(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
+    pub(crate) fn error_class(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
         let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
         if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
             return Some(Db::classify(error));
@@ -346,12 +365,12 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Deletes the claim that the open transaction made; fails if it stays.
     pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        claim::withdraw::<Db>(self.tx.conn(), &self.layout.statements, key).await
+        claim::withdraw::<Db>(self.tx.conn(), &self.session_config.statements, key).await
     }
 
     /// Deletes the claim of an earlier transaction and returns whether there was one.
     pub(crate) async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        claim::delete::<Db>(self.tx.conn(), &self.layout.statements, key).await
+        claim::delete::<Db>(self.tx.conn(), &self.session_config.statements, key).await
     }
 
     /// Counts a failure in the open transaction, and returns how many attempts are spent. With `ends_start` it
@@ -370,7 +389,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// The time since the first counted failure of a message, read in the open transaction.
     pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
-        attempts::failing_for::<Db>(self.tx.conn(), &self.layout.statements, key).await
+        attempts::failing_for::<Db>(self.tx.conn(), &self.session_config.statements, key).await
     }
 
     /// Counts the start of an attempt in a transaction of its own, and returns the new counts.
@@ -382,7 +401,7 @@ impl<Db: InboxDatabase> Session<Db> {
         begin: &Arc<str>,
         key: ClaimKey<'_>,
         below: Option<u32>,
-    ) -> sqlx::Result<Option<Counted>> {
+    ) -> sqlx::Result<Option<AttemptCounts>> {
         self.begin(begin).await?;
         let (conn, statements, _) = self.parts();
         let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
@@ -417,7 +436,13 @@ impl<Db: InboxDatabase> Session<Db> {
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
     ) -> sqlx::Result<()> {
-        Db::store_dead_letter(self.tx.conn(), &self.layout.statements, letter, existing).await
+        Db::store_dead_letter(
+            self.tx.conn(),
+            &self.session_config.statements,
+            letter,
+            existing,
+        )
+        .await
     }
 }
 
@@ -425,17 +450,17 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
-        StoredRows::new(self.tx.conn(), &self.layout.statements)
+        StoredRows::new(self.tx.conn(), &self.session_config.statements)
     }
 
     /// Returns the consumers table, in the open transaction.
     pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
-        ConsumerRows::new(self.tx.conn(), &self.layout.statements)
+        ConsumerRows::new(self.tx.conn(), &self.session_config.statements)
     }
 
     /// The outbox, in the open transaction.
     pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
-        OutboxRows::new(self.tx.conn(), &self.layout.statements)
+        OutboxRows::new(self.tx.conn(), &self.session_config.statements)
     }
 
     /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
@@ -449,7 +474,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// The steps of a message, in the open transaction.
     pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
-        StepRows::new(self.tx.conn(), &self.layout.statements, key)
+        StepRows::new(self.tx.conn(), &self.session_config.statements, key)
     }
 
     /// Leases the messages that have been due longest, in a transaction of its own.

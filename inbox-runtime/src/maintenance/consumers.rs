@@ -171,9 +171,13 @@ impl ConsumerRecords {
 }
 
 async fn read_rows<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Vec<ConsumerRow>> {
-    let reading = read(&cx.pool, cx.layout.statements(), |conn, statements| {
-        Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-    });
+    let reading = read(
+        &cx.pool,
+        cx.session_config.statements(),
+        |conn, statements| {
+            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+        },
+    );
     limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
 }
 

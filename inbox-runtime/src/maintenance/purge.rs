@@ -8,8 +8,8 @@ use sqlx::pool::PoolConnection;
 
 use super::reports::Retentions;
 use crate::backoff;
-use crate::connection::{ClosedUnlessDone, limited};
-use crate::db::{Expiring, InboxDatabase, PurgeBatch, PurgePosition, Purged};
+use crate::connection::{ConnectionGuard, limited};
+use crate::db::{InboxDatabase, PurgeBatch, PurgePosition, PurgeTarget, Purged};
 use crate::process::Context;
 use crate::settings::PurgePolicy;
 
@@ -17,14 +17,14 @@ use crate::settings::PurgePolicy;
 pub(crate) const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
 /// How long opening a new connection may take.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a run steps back where the pool has no connection to spare.
-const STEPS_BACK: u32 = 5;
+const MAX_YIELDS: u32 = 5;
 
 /// The way through one kind of rows, batch by batch.
 pub(crate) struct Sweep {
-    rows: Expiring,
+    rows: PurgeTarget,
     limit: u32,
     from: Option<PurgePosition>,
     examined: u64,
@@ -40,7 +40,7 @@ pub(crate) enum Swept {
 }
 
 impl Sweep {
-    pub(crate) const fn new(rows: Expiring, policy: PurgePolicy) -> Self {
+    pub(crate) const fn new(rows: PurgeTarget, policy: PurgePolicy) -> Self {
         Self {
             rows,
             limit: policy.rows,
@@ -164,20 +164,20 @@ impl<Db: InboxDatabase> Purge<Db> {
     }
 
     async fn batch(&self, sweep: &Sweep, age: Duration, tries: u32) -> Result<Purged, Ended> {
-        let mut conn = ClosedUnlessDone::new(self.connection(tries).await?);
+        let mut conn = ConnectionGuard::new(self.connection(tries).await?);
         let purging = limited(BATCH_LIMIT, "the purge", async {
             self.cx.clock.note(Db::now(&mut conn.conn).await?);
             let batch = sweep.batch(self.cx.clock.cutoff(age));
-            self.cx.layout.purge(&mut conn.conn, &batch).await
+            self.cx.session_config.purge(&mut conn.conn, &batch).await
         });
-        let answer = self
+        let result = self
             .cx
             .cut_off
             .run_until_cancelled(purging)
             .await
             .ok_or(Ended::Stopping)?;
-        conn.is_done = answer.is_ok();
-        answer.map_err(|error| match Db::classify(&error) {
+        conn.is_done = result.is_ok();
+        result.map_err(|error| match Db::classify(&error) {
             ErrorClass::Transient => Ended::Busy,
             _ => Ended::Failed(error),
         })
@@ -188,10 +188,10 @@ impl<Db: InboxDatabase> Purge<Db> {
     async fn connection(&self, tries: u32) -> Result<PoolConnection<Db>, Ended> {
         let pool = &self.cx.pool;
         let is_spent = pool.num_idle() == 0 && pool.size() as usize >= Db::pool_size(pool);
-        if is_spent && tries < STEPS_BACK {
+        if is_spent && tries < MAX_YIELDS {
             return Err(Ended::Busy);
         }
-        let connecting = tokio::time::timeout(CONNECT_LIMIT, pool.acquire());
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, pool.acquire());
         let connected = self
             .cx
             .unless_stopped(connecting)

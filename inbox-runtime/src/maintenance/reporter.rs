@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::reports::{MessageCounts, ProcessReport, Retentions, TablesReport};
 use crate::connection::{Checkout, limited};
-use crate::db::{InboxDatabase, Report as _, ReportRows, SurveyRows};
+use crate::db::{InboxDatabase, Report as _, ReportRows, StatisticsRows};
 use crate::observe::{Condition, Counts, record_table_stats};
 use crate::process::{Context, Registered};
 
@@ -22,7 +22,7 @@ const HISTORY: Duration = Duration::from_mins(62);
 /// So many reports apart the tables are measured, unless that would take more than a hundredth of the time.
 const REPORTS_PER_MEASUREMENT: u32 = 6;
 
-const REPORT_LIMIT: Duration = Duration::from_secs(60);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When a measurement that never ended is tried again.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -64,7 +64,8 @@ impl<Db: InboxDatabase> Reporter<Db> {
             for round in 0_u64.. {
                 tokio::time::sleep(self.interval).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
-                if let Err(error) = limited(REPORT_LIMIT, "the report", self.report(measures)).await
+                if let Err(error) =
+                    limited(REPORT_TIMEOUT, "the report", self.report(measures)).await
                 {
                     log::<Db>(&error);
                 }
@@ -86,7 +87,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
-        let (cx, statements) = (&*self.cx, self.cx.layout.statements());
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let (_turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
@@ -140,7 +141,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     /// Every process shows the latest statistics, so that no gauge goes stale when another one takes the turn.
     async fn update_table_stats(&self) -> sqlx::Result<()> {
-        let (cx, statements) = (&*self.cx, self.cx.layout.statements());
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
         let (turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
@@ -151,7 +152,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             .all::<TablesReport>(1)
             .await?
             .pop()
-            .map(|filed| filed.report);
+            .map(|row| row.report);
         drop(turn);
         if is_ours {
             let begun = Instant::now();
@@ -180,7 +181,7 @@ pub(crate) async fn measure<Db: InboxDatabase>(
     statements: &Db::Statements,
 ) -> sqlx::Result<TablesReport> {
     let retentions = Retentions::read::<Db>(conn, statements).await?;
-    let mut rows = SurveyRows::<Db>::new(conn, statements);
+    let mut rows = StatisticsRows::<Db>::new(conn, statements);
     Ok(TablesReport {
         unfinished: rows.unfinished().await?,
         tables: rows.sizes().await?,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{
-    ConsumerRows, Expiring, InboxDatabase, RecordedRetention, Report, TableSize, Unfinished,
+    ConsumerRows, InboxDatabase, PurgeTarget, RecordedRetention, Report, TableSize, Unfinished,
 };
 use crate::observe::Counts;
 use crate::settings::Subscription;
@@ -72,7 +72,7 @@ impl MessageCounts {
 /// How long each kind of row is kept, of those that somebody knows about.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, Duration>")]
-pub(crate) struct Retentions(pub(crate) BTreeMap<Expiring, Duration>);
+pub(crate) struct Retentions(pub(crate) BTreeMap<PurgeTarget, Duration>);
 
 /// A kind that only a later version knows must not hide the others.
 impl From<BTreeMap<String, Duration>> for Retentions {
@@ -89,11 +89,11 @@ impl Retentions {
         let mut longest = BTreeMap::<_, Duration>::new();
         for retention in all {
             for (rows, time) in [
-                (Expiring::Claims, retention.processed),
-                (Expiring::Attempts, retention.processed),
-                (Expiring::Steps, retention.processed),
-                (Expiring::Stored, retention.stored),
-                (Expiring::Sent, retention.sent),
+                (PurgeTarget::Claims, retention.processed),
+                (PurgeTarget::Attempts, retention.processed),
+                (PurgeTarget::Steps, retention.processed),
+                (PurgeTarget::Stored, retention.stored),
+                (PurgeTarget::Sent, retention.sent),
             ] {
                 if let Some(time) = time {
                     let so_far = longest.entry(rows).or_default();

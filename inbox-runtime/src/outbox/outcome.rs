@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Attempt;
-use crate::db::{FailureText, Fate, InboxDatabase};
+use crate::db::{FailureText, InboxDatabase, PublishOutcome};
 use crate::observe::{FailPoint, RelayTracker};
 use crate::process::Context;
 use crate::settings::RelayPolicy;
@@ -13,9 +13,9 @@ use crate::settings::RelayPolicy;
 const FIRST_DELAY: Duration = Duration::from_millis(200);
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> Fate {
+pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> PublishOutcome {
     let Err(error) = result else {
-        return Fate::Sent;
+        return PublishOutcome::Sent;
     };
     let failure = FailureText::of_error(error);
     let is_unroutable = matches!(error, PublishError::Unroutable { .. });
@@ -23,11 +23,11 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> F
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
         let holds_key = policy.on_dead_letter == OnDeadLetter::Stop;
-        return Fate::Dead { failure, holds_key };
+        return PublishOutcome::Dead { failure, holds_key };
     }
     // Without jitter, so that what has failed together is recorded and sent again together.
     let after = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(message.attempts));
-    Fate::Retry {
+    PublishOutcome::Retry {
         failure,
         after: after.min(MAX_DELAY),
         is_unroutable,
@@ -39,7 +39,7 @@ pub(super) fn report<Db: InboxDatabase>(
     cx: &Context<Db>,
     watch: &RelayTracker,
     tried: &[Attempt],
-    outcomes: &[(i64, Fate)],
+    outcomes: &[(i64, PublishOutcome)],
 ) {
     let (mut sent, mut retried) = (0, Vec::new());
     for ((message, result), (_, outcome)) in tried.iter().zip(outcomes) {
@@ -51,7 +51,7 @@ pub(super) fn report<Db: InboxDatabase>(
                 cx.hook
                     .reach(FailPoint::AfterPublish, message_id.unwrap_or_default());
             }
-            (_, Fate::Dead { failure, holds_key }) => tracing::error!(
+            (_, PublishOutcome::Dead { failure, holds_key }) => tracing::error!(
                 outbox_id = message.row,
                 message_id,
                 failure = failure.as_str(),

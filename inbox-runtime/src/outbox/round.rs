@@ -10,7 +10,7 @@ use super::send::{Attempt, SendReport};
 use super::task::Task;
 use crate::backoff;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
-use crate::db::{Fate, InboxDatabase, Round, RoundBegin, Session, Unsent};
+use crate::db::{InboxDatabase, OutboxMessage, PublishOutcome, Round, RoundBegin, Session};
 
 /// The longest pause after a round that has found no broker. It may be only one destination that is down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
         round: &mut Round,
-        messages: Vec<Unsent>,
+        messages: Vec<OutboxMessage>,
     ) -> sqlx::Result<SendReport> {
         let marks_ahead = Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all;
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
@@ -131,12 +131,14 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let mut outcomes = Vec::from_iter(sent.tried.iter().map(classify));
         report(self.cx, &self.relay.watch, &sent.tried, &outcomes);
         let postponed = sent.postponed.iter();
-        outcomes.extend(postponed.map(|&(row, after)| (row, Fate::Postponed { after })));
+        outcomes.extend(postponed.map(|&(row, after)| (row, PublishOutcome::Postponed { after })));
         let has_advanced = self.record(&mut session, round, &outcomes).await?;
         self.keep(session);
         let now = Instant::now();
         for (_, outcome) in outcomes {
-            if let Fate::Retry { after, .. } | Fate::Postponed { after } = outcome {
+            if let PublishOutcome::Retry { after, .. } | PublishOutcome::Postponed { after } =
+                outcome
+            {
                 self.schedule.note_due(now + after);
             }
         }
@@ -147,12 +149,12 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
         round: &Round,
-        outcomes: &[(i64, Fate)],
+        outcomes: &[(i64, PublishOutcome)],
     ) -> sqlx::Result<bool> {
         let _turn = self.cx.turn_to_write().await;
         let recording = async {
             let mut has_advanced = false;
-            if outcomes.is_empty() && !round.lines_up() {
+            if outcomes.is_empty() && !round.has_blocked() {
                 session.roll_back().await?;
             } else {
                 if !Self::LOCKS_WHILE_SENDING {

@@ -14,7 +14,7 @@ use inbox_core::{Envelope, PublishError, Publisher};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::db::Unsent;
+use crate::db::OutboxMessage;
 
 /// How long a round waits for a wave, which is the first message of each line, and for how long it begins new ones.
 const WAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const MAX_LATE_CALLS: usize = 64;
 const LATE_CALL_LEASE: Duration = Duration::from_secs(10);
 
 /// A message, and what the publisher answered.
-pub(super) type Attempt = (Unsent, Result<(), PublishError>);
+pub(super) type Attempt = (OutboxMessage, Result<(), PublishError>);
 
 /// What became of the messages of a round.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Sender {
     }
 
     /// Leaves out what is behind a message that has failed or is postponed.
-    pub(super) async fn send(&mut self, messages: Vec<Unsent>) -> SendReport {
+    pub(super) async fn send(&mut self, messages: Vec<OutboxMessage>) -> SendReport {
         let (began, mut queues, mut sent) =
             (Instant::now(), queues(messages), SendReport::default());
         while !queues.is_empty() && began.elapsed() < WAVE_TIMEOUT {
@@ -97,7 +97,7 @@ impl Sender {
     /// Calls all destinations at once.
     async fn send_wave(
         &mut self,
-        wave: HashMap<String, Vec<Unsent>>,
+        wave: HashMap<String, Vec<OutboxMessage>>,
         postponed: &mut Vec<(i64, Duration)>,
     ) -> Vec<Attempt> {
         let calls = Vec::from_iter(wave.into_iter().map(|(destination, messages)| {
@@ -154,7 +154,7 @@ impl Sender {
 }
 
 /// A line for each key, and one for each message without.
-fn queues(messages: Vec<Unsent>) -> Vec<VecDeque<Unsent>> {
+fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     let (mut queues, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
         let (new, key) = (queues.len(), message.key.clone());
@@ -171,7 +171,7 @@ fn queues(messages: Vec<Unsent>) -> Vec<VecDeque<Unsent>> {
 async fn call(
     publisher: Arc<dyn Publisher>,
     destination: String,
-    messages: Vec<Unsent>,
+    messages: Vec<OutboxMessage>,
 ) -> Vec<Attempt> {
     let readable = messages
         .iter()

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
-use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
 use crate::observe::{Clock, RelayTracker};
 use crate::process::Context;
@@ -84,7 +84,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     fn new(cx: &'cx Context<Db>, relay: Relay) -> Self {
-        let begin = cx.layout.begin_text(&TransactionOptions {
+        let begin = cx.session_config.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout: LOCK_WAIT,
             // A relay that is frozen keeps the lock for so long.
@@ -94,7 +94,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
             relay,
-            begin: RoundBegin::new::<Db>(cx.layout.statements(), &begin),
+            begin: RoundBegin::new::<Db>(cx.session_config.statements(), &begin),
             session: None,
             release_at: None,
             idle_at: Instant::now(),
@@ -203,8 +203,8 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             self.poll_rows(session.outbox()).await?;
             self.session = Some(session);
         } else {
-            let mut conn = ClosedUnlessDone::new(self.cx.pool.acquire().await?);
-            let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.layout.statements());
+            let mut conn = ConnectionGuard::new(self.cx.pool.acquire().await?);
+            let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.session_config.statements());
             self.poll_rows(rows).await?;
             conn.done();
         }
@@ -213,11 +213,11 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     async fn poll_rows(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
         let cx = self.cx;
-        let look = rows.look().await?;
-        cx.clock.note(look.now);
+        let status = rows.status().await?;
+        cx.clock.note(status.now);
         cx.monitor.database().record_up();
-        self.has_pending |= look.has_pending;
-        self.has_due |= look.has_due;
+        self.has_pending |= status.has_pending;
+        self.has_due |= status.has_due;
         if self.measure_at <= Instant::now() {
             self.relay.watch.note_size(rows.size().await?);
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;

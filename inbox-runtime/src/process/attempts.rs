@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::db::Counted;
+use crate::db::AttemptCounts;
 use crate::settings::RetryPolicy;
 
 /// By default, the attempts of a message whose failure a repeat cannot mend.
@@ -41,10 +41,10 @@ impl Attempts {
     }
 
     /// Whether a message must not even run any more.
-    pub(crate) const fn forbid_another(self, counted: Counted) -> bool {
+    pub(crate) const fn forbid_another(self, counted: AttemptCounts) -> bool {
         match self {
             Self::AtMost(most) => counted.all() >= most,
-            Self::ForADay => Counted::new(0, counted.starts).all() >= FEW_ATTEMPTS,
+            Self::ForADay => AttemptCounts::new(0, counted.starts).all() >= FEW_ATTEMPTS,
         }
     }
 }

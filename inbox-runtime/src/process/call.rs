@@ -64,7 +64,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
 ) -> Result<Option<Response>, Unhandled> {
     let panicked = |text| {
         Unhandled::Failed(Failure {
-            cause: session.cause_of(None),
+            cause: session.error_class(None),
             ..Failure::bug(format!("the handler panicked: {text}"))
         })
     };
@@ -97,7 +97,7 @@ fn classify<Db: InboxDatabase>(
                 FailureKind::Handler(error.delay())
             };
             Failure {
-                cause: session.cause_of(Some(&error)),
+                cause: session.error_class(Some(&error)),
                 ..Failure::new(kind, error.inner())
             }
         }

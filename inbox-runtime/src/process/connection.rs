@@ -13,7 +13,7 @@ use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
-use crate::db::{Claim, Claimed, Claims, FailureText, InboxDatabase, Session};
+use crate::db::{Claim, ClaimOutcome, Claims, FailureText, InboxDatabase, Session};
 
 /// The time limit for cleaning up or releasing a session.
 const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
 const MAX_FLUSH_DELAY: Duration = Duration::from_millis(50);
 
 /// The results of a group's claims, in the order of the claims.
-type ClaimResults = Result<Vec<Claimed>, sqlx::Error>;
+type ClaimResults = Result<Vec<ClaimOutcome>, sqlx::Error>;
 
 pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     pub(crate) cx: &'cx Context<Db>,
@@ -155,7 +155,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         &mut self,
         begin: &Arc<str>,
         claims: &[Claim<'_>],
-    ) -> Result<(Session<Db>, Vec<Claimed>), Retry> {
+    ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let mut session = self.session().await?;
         let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
         let results = limited(limit, "the claim", session.claim(&Claims { begin, claims })).await;
@@ -167,7 +167,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         &mut self,
         session: Session<Db>,
         results: ClaimResults,
-    ) -> Result<(Session<Db>, Vec<Claimed>), Retry> {
+    ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let error = match results {
             Ok(results) => return Ok((session, results)),
             Err(error) => error,

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::exclusive::{Exclusive, Permit};
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::db::{InboxDatabase, Layout, Session};
+use crate::db::{InboxDatabase, Session, SessionConfig};
 use crate::observe::{Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
@@ -23,7 +23,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) state: StateMap,
 
     pub(crate) pool: Pool<Db>,
-    pub(crate) layout: Arc<Layout<Db>>,
+    pub(crate) session_config: Arc<SessionConfig<Db>>,
     /// The text that begins a transaction in which no handler runs.
     pub(crate) begin: Arc<str>,
 
@@ -48,7 +48,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Context<Db> {
     /// For a task that keeps its connection for a while.
     pub(crate) async fn open_session(&self) -> sqlx::Result<Session<Db>> {
-        let opening = Session::open(&self.pool, Arc::clone(&self.layout));
+        let opening = Session::open(&self.pool, Arc::clone(&self.session_config));
         limited(
             STATEMENT_LIMIT,
             "taking a connection from the pool",

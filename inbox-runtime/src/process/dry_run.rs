@@ -41,7 +41,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     };
     let (cx, mut session) = (conn.cx, conn.take_or_open().await?);
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
-    limited(limit, "the claim", session.begin_rehearsal(&claims)).await?;
+    limited(limit, "the claim", session.begin_dry_run(&claims)).await?;
 
     let history = &mut History::default();
     let message = Message::new(envelope, &content.source, &handler.counters, history);
@@ -101,7 +101,7 @@ async fn recall_steps<Db: InboxDatabase>(
         match limited(
             STATEMENT_LIMIT,
             "reading a step",
-            session.steps(key).answer(&step),
+            session.steps(key).result(&step),
         )
         .await?
         {
@@ -123,7 +123,7 @@ async fn fence<Db: InboxDatabase>(
 ) -> Result<(), FailureText> {
     let fence = Fence::of_one(claim, handler.spec.isolation, &session);
     let (request, limit) = (fence.request(false), conn.cx.settings.commit_timeout);
-    let result = match tokio::time::timeout(limit, session.fence_rehearsal(&request)).await {
+    let result = match tokio::time::timeout(limit, session.fence_dry_run(&request)).await {
         Ok(result) => result.map_err(|outcome| fence.failure::<Db>(&outcome)),
         Err(_) => Err(Failure::bug(
             "the checks before COMMIT took longer than `commit_timeout`",

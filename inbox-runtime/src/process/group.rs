@@ -16,7 +16,7 @@ use super::failure::Blocked;
 use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
-use crate::db::{Claim, Claimed, Claims, Counted, InboxDatabase, Kept};
+use crate::db::{AttemptCounts, Claim, ClaimOutcome, Claims, InboxDatabase, StoredAs};
 use crate::observe::FailPoint;
 
 /// One outcome for each member of a group.
@@ -50,8 +50,8 @@ pub(super) enum State {
 /// The data that the database returned with a successful claim.
 #[derive(Default)]
 pub(super) struct Won {
-    pub(super) counted: Counted,
-    pub(super) kept: Option<Kept>,
+    pub(super) counted: AttemptCounts,
+    pub(super) kept: Option<StoredAs>,
     /// Identifies the transaction after it has ended.
     pub(super) mark: Option<String>,
 }
@@ -120,9 +120,9 @@ impl<'a> Member<'a> {
         }
     }
 
-    pub(super) fn note_claim(&mut self, result: Claimed) {
+    pub(super) fn note_claim(&mut self, result: ClaimOutcome) {
         self.state = match result {
-            Claimed::Won {
+            ClaimOutcome::Won {
                 counted,
                 kept,
                 mark,
@@ -159,15 +159,15 @@ impl<'a> Member<'a> {
         }
     }
 
-    pub(super) fn counted(&self) -> Counted {
+    pub(super) fn counted(&self) -> AttemptCounts {
         self.won().map(|won| won.counted).unwrap_or_default()
     }
 
     /// Returns the failures and crashes before this attempt.
-    pub(super) fn earlier(&self) -> Counted {
+    pub(super) fn earlier(&self) -> AttemptCounts {
         let counted = self.counted();
         let own_start = self.message.history.has_open_start.into();
-        Counted::new(counted.attempts, counted.starts.saturating_sub(own_start))
+        AttemptCounts::new(counted.attempts, counted.starts.saturating_sub(own_start))
     }
 
     /// Returns the message as its handler sees it.
@@ -191,7 +191,7 @@ impl<'a> Member<'a> {
     /// Returns the open dead letter or parked copy that keeps this message from running.
     pub(super) fn stored_copy(&self) -> Option<Blocked> {
         match self.won()?.kept? {
-            Kept::Dead => Some(Blocked::DeadLetter),
+            StoredAs::Dead => Some(Blocked::DeadLetter),
             // The parked row is this very delivery.
             _ if self.message.stored_for().is_some() => None,
             _ => Some(Blocked::Parked),
@@ -264,7 +264,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].
-    pub(super) fn note_claims(&mut self, results: Vec<Claimed>) {
+    pub(super) fn note_claims(&mut self, results: Vec<ClaimOutcome>) {
         let mut members: SmallVec<[_; 4]> = self.members.iter_mut().collect();
         members.sort_unstable_by_key(|member| member.id.as_str());
         for (member, result) in members.into_iter().zip(results) {

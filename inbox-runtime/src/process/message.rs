@@ -7,7 +7,7 @@ use inbox_core::{Envelope, HandlerSpec, MessageId, Reply};
 
 use super::outcome::{Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING};
-use crate::db::{Aggregate, Lease};
+use crate::db::{Lease, StoredKey};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -198,7 +198,7 @@ pub(crate) struct LeasedRow {
     /// Whether the handler's transaction has marked the row as done.
     pub(crate) is_done: AtomicBool,
     /// The ordering key whose first unfinished row this is.
-    pub(crate) aggregate: Option<Aggregate>,
+    pub(crate) ordering_key: Option<StoredKey>,
     pub(crate) lost_leases: u32,
     /// The time since the message was stored on receipt.
     pub(crate) age: Option<Duration>,

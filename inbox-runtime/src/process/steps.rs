@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use inbox_core::__private::StepAnswer;
+use inbox_core::__private::StepResult;
 use inbox_core::PayloadHash;
 
 use super::connection::Connection;
@@ -70,7 +70,7 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
 impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     async fn serve(&mut self, suspended: &mut Suspended<Db>) -> Result<(), Abort<Db>> {
         let cx = self.conn.cx;
-        let most = cx.layout.largest_payload();
+        let most = cx.session_config.max_payload();
         // Early enough for one renewal to fail.
         let next_renewal = || Instant::now() + cx.settings.lease / 3;
         let mut renew_at = next_renewal();
@@ -78,13 +78,13 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             match request {
                 Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
                 // It would fail like an outage, which costs no attempt, and the call be repeated for ever.
-                Request::Remember(step, answer, _) if answer.json.len() as u64 > most => suspended.fail(format!(
+                Request::Store(step, result, _) if result.json.len() as u64 > most => suspended.fail(format!(
                     "the answer of the step `{step}` has {} bytes as JSON, and the database takes {most}; return a \
                      reference to it",
-                    answer.json.len()
+                    result.json.len()
                 )),
-                Request::Remember(step, answer, reply) => {
-                    _ = reply.send(self.remember(&step, &answer).await?)
+                Request::Store(step, result, reply) => {
+                    _ = reply.send(self.store(&step, &result).await?)
                 }
                 // The call goes on whatever becomes of this: its answer is worth having.
                 Request::Time => {
@@ -97,7 +97,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     /// The remembered answer, or else the lease.
-    async fn start(&mut self, step: String) -> Result<Option<StepAnswer>, Abort<Db>> {
+    async fn start(&mut self, step: String) -> Result<Option<StepResult>, Abort<Db>> {
         let (mut session, _turn) = self.begin().await?;
         let state = statement(
             "leasing a step",
@@ -109,17 +109,17 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         }
         self.conn.commit(session).await?;
         match state {
-            StepState::Answered {
-                answer,
+            StepState::Completed {
+                result,
                 payload_hash,
             } => {
                 if self.payload_hash().differs_from(payload_hash.as_deref()) {
                     self.on_other_payload()?;
                 }
-                Ok(Some(answer))
+                Ok(Some(result))
             }
             StepState::Leased => Ok(None),
-            StepState::Elsewhere => Err(Retry::InProgressElsewhere.into()),
+            StepState::Busy => Err(Retry::InProgressElsewhere.into()),
         }
     }
 
@@ -141,30 +141,30 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     /// Waits out an outage: nobody else has the answer.
-    async fn remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+    async fn store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
         self.conn
             .cx
             .hook
             .reach(FailPoint::AfterCall, self.key.message_id);
-        let mut stored = self.try_remember(step, answer).await;
+        let mut stored = self.try_store(step, result).await;
         for _ in 1..TRIES_TO_REMEMBER {
             if stored.is_err() {
                 let session = self.conn.session_despite_shutdown().await?;
                 self.conn.keep(session);
-                stored = self.try_remember(step, answer).await;
+                stored = self.try_store(step, result).await;
             }
         }
         stored.inspect(|_| _ = self.unanswered.remove(step))
     }
 
-    async fn try_remember(&mut self, step: &str, answer: &StepAnswer) -> Result<StepAnswer, Retry> {
+    async fn try_store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
         let (mut session, _turn) = self.begin().await?;
         let (what, hash) = ("storing the answer of a step", self.payload_hash());
         let stored = statement(
             what,
             session
                 .steps(self.key)
-                .remember(step, self.lease, answer, &hash),
+                .store(step, self.lease, result, &hash),
         )
         .await?;
         self.conn.commit(session).await.and(Ok(stored))

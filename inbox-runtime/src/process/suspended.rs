@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::{StepAnswer, StepRequest};
+use inbox_core::__private::{StepRequest, StepResult};
 use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, Steps, StepsTx};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
@@ -29,8 +29,8 @@ enum State<Db: InboxDatabase> {
 
 /// What a handler needs before it can go on.
 pub(super) enum Request {
-    Start(String, oneshot::Sender<Option<StepAnswer>>),
-    Remember(String, StepAnswer, oneshot::Sender<StepAnswer>),
+    Start(String, oneshot::Sender<Option<StepResult>>),
+    Store(String, StepResult, oneshot::Sender<StepResult>),
     /// Nothing: it is still at work.
     Time,
 }
@@ -61,8 +61,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
             let State::Running(running) = &mut self.state else {
                 // Of two steps side by side, one may have answered just before the other ended the handler.
                 match self.requests.try_recv().ok()? {
-                    StepRequest::Remember(name, answer, reply) => {
-                        return Some(Request::Remember(name, answer, reply));
+                    StepRequest::Store(name, answer, reply) => {
+                        return Some(Request::Store(name, answer, reply));
                     }
                     _ => continue,
                 }
@@ -83,8 +83,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 Ok(Ok(Some(StepRequest::Start(name, reply)))) => {
                     return Some(Request::Start(name, reply));
                 }
-                Ok(Ok(Some(StepRequest::Remember(name, answer, reply)))) => {
-                    return Some(Request::Remember(name, answer, reply));
+                Ok(Ok(Some(StepRequest::Store(name, answer, reply)))) => {
+                    return Some(Request::Store(name, answer, reply));
                 }
                 Ok(Ok(Some(StepRequest::Begin(reply)))) => self.wait_for_tx(reply),
                 Ok(Ok(Some(StepRequest::Fail(problem)))) => self.fail(problem),

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime};
 use inbox_core::MessageId;
 
 use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
-use crate::db::{Aggregate, ClaimKey, DeadLetterReason, InboxDatabase, Received, WaitingMessage};
+use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
 use crate::dispatch::{Job, Status, Subscriber};
 use crate::process::Invalid;
 
@@ -17,7 +17,7 @@ use crate::process::Invalid;
 pub(super) struct Place<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     pub(super) id: MessageId,
-    pub(super) aggregate: Option<Aggregate>,
+    pub(super) ordering_key: Option<StoredKey>,
     pub(super) not_before: Option<SystemTime>,
 }
 
@@ -51,7 +51,7 @@ impl<Db: InboxDatabase> Place<Db> {
             not_before: not_before.map_err(|why| {
                 Invalid::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
             })?,
-            aggregate: key.as_deref().map(Aggregate::new),
+            ordering_key: key.as_deref().map(StoredKey::new),
             subscriber,
             id,
         })
@@ -64,14 +64,14 @@ pub(super) struct Arrival<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Arrival<Db> {
-    pub(super) fn received(&self) -> Received<'_> {
-        Received {
+    pub(super) fn received(&self) -> NewMessage<'_> {
+        NewMessage {
             message: WaitingMessage {
                 key: self.place.key(),
                 source: &self.job.route.source,
                 envelope: &self.job.envelope,
             },
-            aggregate: self.place.aggregate.as_ref(),
+            ordering_key: self.place.ordering_key.as_ref(),
             not_before: self.place.not_before,
         }
     }

@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             is_kept: message.age.is_some() || backlog.is_stored,
             is_unidentified: is_unidentified && consumer.is_none(),
             is_done: false.into(),
-            aggregate: message.aggregate,
+            ordering_key: message.ordering_key,
             lost_leases: message.lost_leases,
             age: message.age,
             waited: message.waited,

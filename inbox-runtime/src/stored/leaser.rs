@@ -14,7 +14,9 @@ use super::deliver::Deliverer;
 use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
-use crate::db::{FailureText, InboxDatabase, Lease, LeaseTerms, Session, TransactionOptions, Turn};
+use crate::db::{
+    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Session, TransactionOptions,
+};
 use crate::dispatch::{Dispatcher, Route};
 use crate::process::LeasedRow;
 
@@ -33,7 +35,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     release_at: Option<Instant>,
     unwritten: Vec<(Lease, Write)>,
     /// By consumer.
-    turns: BTreeMap<String, Vec<Turn>>,
+    turns: BTreeMap<String, Vec<FinishedHead>>,
     renewed_at: Instant,
 }
 
@@ -55,11 +57,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
             leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
             deliverer: Deliverer::new(routes, any_source),
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
-            begin: dispatcher.cx.layout.begin_text(&TransactionOptions {
-                isolation: Isolation::ReadCommitted,
-                claim_timeout: LOCK_TIMEOUT,
-                idle_limit: STATEMENT_LIMIT,
-            }),
+            begin: dispatcher
+                .cx
+                .session_config
+                .begin_text(&TransactionOptions {
+                    isolation: Isolation::ReadCommitted,
+                    claim_timeout: LOCK_TIMEOUT,
+                    idle_limit: STATEMENT_LIMIT,
+                }),
             session: None,
             release_at: None,
             unwritten: Vec::new(),
@@ -201,14 +206,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
             _ => Some(Write::Remove),
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
-        if let (Disposition::Ack, Some(consumer), Some(aggregate)) =
-            (verdict, row.consumer.clone(), row.aggregate.clone())
+        if let (Disposition::Ack, Some(consumer), Some(ordering_key)) =
+            (verdict, row.consumer.clone(), row.ordering_key.clone())
         {
             let row = row.lease.row;
             self.turns
                 .entry(consumer)
                 .or_default()
-                .push(Turn { row, aggregate });
+                .push(FinishedHead { row, ordering_key });
         }
     }
 
@@ -255,7 +260,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     async fn reap(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         session.begin(&self.begin).await?;
         let leases = session.messages().reap().await?;
-        let forgotten = session.messages().forgotten_turns().await?;
+        let forgotten = session.messages().finished_heads().await?;
         session.commit().await?;
         if leases > 0 {
             tracing::warn!(
@@ -274,10 +279,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
         &mut self,
         session: &mut Session<Db>,
         consumer: &str,
-        turns: &[Turn],
+        turns: &[FinishedHead],
     ) -> sqlx::Result<()> {
         session.begin(&self.begin).await?;
-        session.messages().pass_on(consumer, turns).await?;
+        session.messages().advance_finished(consumer, turns).await?;
         session.commit().await?;
         self.dispatcher.backlog.note_due(consumer);
         Ok(())
@@ -301,7 +306,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             consumer: backlog.name(),
             worker: &self.name,
             duration: dispatcher.cx.settings.lease,
-            most,
+            limit: most,
         };
         let leased = session.lease(&terms).await?;
         if leased.len() == most {

@@ -156,7 +156,9 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
                 continue;
             };
             let before = state.write_at;
-            if *verdict != Disposition::Ack || !row.is_done.load(Relaxed) || row.aggregate.is_some()
+            if *verdict != Disposition::Ack
+                || !row.is_done.load(Relaxed)
+                || row.ordering_key.is_some()
             {
                 state.verdicts.push((row, *verdict));
                 state.write_at.get_or_insert(now + GATHER);

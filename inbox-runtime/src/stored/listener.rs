@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backoff;
-use crate::db::{Heard, InboxDatabase};
+use crate::db::{InboxDatabase, Notification};
 use crate::dispatch::Dispatcher;
 
 /// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
@@ -16,12 +16,12 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
     while !dispatcher.cx.stop.is_cancelled() {
         let listening = Db::listen(
             &dispatcher.cx.pool,
-            dispatcher.cx.layout.statements(),
+            dispatcher.cx.session_config.statements(),
             |heard| match heard {
-                Heard::Stored(consumer) => dispatcher.backlog.note_due(consumer),
-                Heard::Published => dispatcher.cx.published.notify_one(),
+                Notification::Stored(consumer) => dispatcher.backlog.note_due(consumer),
+                Notification::Published => dispatcher.cx.published.notify_one(),
                 // A poll finds what came while nobody listened.
-                Heard::Listening => {
+                Notification::Listening => {
                     failures = 0;
                     dispatcher.backlog.scheduled.notify_one();
                     dispatcher.cx.published.notify_one();

@@ -7,7 +7,7 @@ use inbox_core::__private::ErrorClass;
 use inbox_core::ConsumerName;
 
 use crate::backoff;
-use crate::connection::{ClosedUnlessDone, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, StoredRows};
 use crate::dispatch::Dispatcher;
 use crate::observe::Clock;
@@ -79,8 +79,9 @@ impl<Db: InboxDatabase> Poller<Db> {
     async fn poll(&mut self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let lanes = &dispatcher.backlog.lanes;
-        let mut conn = ClosedUnlessDone::new(dispatcher.cx.pool.acquire().await?);
-        let mut rows = StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.layout.statements());
+        let mut conn = ConnectionGuard::new(dispatcher.cx.pool.acquire().await?);
+        let mut rows =
+            StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.session_config.statements());
         let found = rows.poll(&self.consumers).await?;
         dispatcher.cx.clock.note(found.now);
         dispatcher.set_paused(found.paused);

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Place};
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
-use crate::db::{Aggregate, InboxDatabase, Known, Session};
+use crate::db::{InboxDatabase, Session, StoredCopy, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
@@ -154,7 +154,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
 async fn transact<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     batch: &mut [Arrival<Db>],
-) -> Result<Vec<Option<Known>>, Retry> {
+) -> Result<Vec<Option<StoredCopy>>, Retry> {
     let cx = conn.cx;
     let mut session = conn.session().await?;
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
@@ -182,12 +182,12 @@ async fn insert<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
     batch: &[Arrival<Db>],
-) -> sqlx::Result<Vec<Option<Known>>> {
+) -> sqlx::Result<Vec<Option<StoredCopy>>> {
     let consumer = batch[0].place.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
     let keys: Vec<_> = received
         .iter()
-        .filter_map(|one| one.aggregate.map(Aggregate::as_str))
+        .filter_map(|one| one.ordering_key.map(StoredKey::as_str))
         .collect();
     session.begin(&cx.begin).await?;
     let mut rows = session.messages();

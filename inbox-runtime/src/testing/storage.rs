@@ -6,31 +6,31 @@ use inbox_core::Tables;
 use sqlx::Pool;
 
 pub use crate::db::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry, FailureText,
-    Layout, Session, TransactionOptions,
+    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter, ExistingEntry,
+    FailureText, Session, SessionConfig, TransactionOptions,
 };
-use crate::db::{InboxDatabase, Requisites};
+use crate::db::{InboxDatabase, InspectOptions};
 
 /// Inspects the default tables as startup does, and returns what [`Session::open`] needs.
-pub async fn inspect<Db: InboxDatabase>(pool: &Pool<Db>) -> sqlx::Result<Layout<Db>> {
-    let requisites = Requisites {
+pub async fn inspect<Db: InboxDatabase>(pool: &Pool<Db>) -> sqlx::Result<SessionConfig<Db>> {
+    let options = InspectOptions {
         claim_timeout: Duration::from_secs(5),
         max_handler: Duration::from_secs(30),
         behind_pooler: false,
     };
     let mut conn = pool.acquire().await?;
-    let inspection = Db::inspect(&mut conn, &Tables::default(), &requisites).await?;
-    Ok(Layout::new(inspection.statements))
+    let inspection = Db::inspect(&mut conn, &Tables::default(), &options).await?;
+    Ok(SessionConfig::new(inspection.statements))
 }
 
 /// Stores a dead letter on a connection that is not a worker's.
 pub async fn store_dead_letter<Db: InboxDatabase>(
     conn: &mut Db::Connection,
-    layout: &Layout<Db>,
+    session_config: &SessionConfig<Db>,
     letter: &DeadLetter<'_>,
     existing: ExistingEntry,
 ) -> sqlx::Result<()> {
-    Db::store_dead_letter(conn, layout.statements(), letter, existing).await
+    Db::store_dead_letter(conn, session_config.statements(), letter, existing).await
 }
 
 /// Returns how many workers can write at once, if the database limits that.

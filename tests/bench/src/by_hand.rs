@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use inbox_core::Isolation;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Session, TransactionOptions, inspect,
+    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, Session,
+    TransactionOptions, inspect,
 };
 use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::task::JoinSet;
@@ -166,12 +167,12 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
         claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
-    let layout = Arc::new(inspect(&setting.pool).await?);
-    let begin = layout.begin_text(&options);
+    let session_config = Arc::new(inspect(&setting.pool).await?);
+    let begin = session_config.begin_text(&options);
     workers(setting, |pool, work| {
-        let (layout, begin) = (Arc::clone(&layout), Arc::clone(&begin));
+        let (session_config, begin) = (Arc::clone(&session_config), Arc::clone(&begin));
         async move {
-            let mut session = Session::open(&pool, layout).await?;
+            let mut session = Session::open(&pool, session_config).await?;
             while let Some(message) = work.take() {
                 let (id, order) = read(message)?;
                 let key = ClaimKey {
@@ -183,13 +184,13 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
                     begin: &begin,
                     claims: &claims,
                 };
-                if let [Claimed::Won { .. }] = session.claim(&claims).await?[..] {
+                if let [ClaimOutcome::Won { .. }] = session.claim(&claims).await?[..] {
                     let tx = session.tx();
                     book!(order, id, tx);
-                    let done = Done {
+                    let done = CommitRequest {
                         keys: &[key],
                         leases: &[],
-                        answer: None,
+                        response: None,
                         have_failures: false,
                         isolation: Isolation::ReadCommitted,
                         is_durable: true,

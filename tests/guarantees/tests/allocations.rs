@@ -17,7 +17,8 @@ use inbox_core::{
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, Done, Session, TransactionOptions, inspect,
+    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, Session,
+    TransactionOptions, inspect,
 };
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
@@ -218,10 +219,10 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         claim_timeout: Duration::from_secs(5),
         idle_limit: Duration::from_secs(60),
     };
-    let layout = Arc::new(inspect(pool).await.unwrap());
-    let begin = layout.begin_text(&options);
+    let session_config = Arc::new(inspect(pool).await.unwrap());
+    let begin = session_config.begin_text(&options);
     let counting = Region::new(ALLOCATOR);
-    let mut session = Session::open(pool, layout).await.unwrap();
+    let mut session = Session::open(pool, session_config).await.unwrap();
     let n = messages.len();
     let mut claimed = false;
     for at in 0..n {
@@ -238,15 +239,15 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
                 claims: &claims,
             };
             let claimed = session.claim(&claims).await.unwrap();
-            assert!(matches!(claimed[..], [Claimed::Won { .. }]));
+            assert!(matches!(claimed[..], [ClaimOutcome::Won { .. }]));
         }
         let order: OrderPlaced = serde_json::from_slice(&message.payload).unwrap();
         let tx = session.tx();
         book(order, &id, tx).await.unwrap();
-        let done = Done {
+        let done = CommitRequest {
             keys: &[key],
             leases: &[],
-            answer: None,
+            response: None,
             have_failures: false,
             isolation: Isolation::ReadCommitted,
             is_durable: true,

@@ -8,8 +8,8 @@ use crate::admin::handle::CLAIM_TIMEOUT;
 use crate::admin::transaction::commit;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{
-    Claim, ClaimKey, Claimed, Claims, DeadLetterEntry, DeadLetterReason, Existing, InboxDatabase,
-    Session,
+    Claim, ClaimKey, ClaimOutcome, Claims, DeadLetterEntry, DeadLetterReason, ExistingClaim,
+    InboxDatabase, Session,
 };
 
 /// Whether a replay deletes an existing claim.
@@ -72,7 +72,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             None => self.admin.begin(session).await?,
         }
         if let Some(key) = key {
-            if let Some(other) = Db::dead_letter_beside(session.tx(), statements, key, id).await? {
+            if let Some(other) = Db::other_dead_letter(session.tx(), statements, key, id).await? {
                 return Err(AdminError::Conflict { id, other });
             }
             Db::forget_counted(session.tx(), statements, key).await?;
@@ -119,7 +119,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         // Another open dead letter with this id still needs the attempt count to block its message.
         if let Some(key) = key
-            && Db::dead_letter_beside(session.tx(), statements, key, id)
+            && Db::other_dead_letter(session.tx(), statements, key, id)
                 .await?
                 .is_none()
         {
@@ -180,7 +180,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
         let results = limited(limit, "the claim", session.claim(&claims)).await?;
-        if matches!(results.as_slice(), [Claimed::Won { .. }]) {
+        if matches!(results.as_slice(), [ClaimOutcome::Won { .. }]) {
             return Ok(true);
         }
         let keys = [key];
@@ -191,7 +191,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         )
         .await?;
         match existing.as_slice() {
-            [Existing::Claim { .. }] => Ok(false),
+            [ExistingClaim::Claim { .. }] => Ok(false),
             // A purge removed the claim in between, or a trigger suppresses claims.
             _ => Err(AdminError::busy(&subject(id), None)),
         }

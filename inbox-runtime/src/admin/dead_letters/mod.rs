@@ -6,7 +6,7 @@ use std::fmt;
 
 use super::validate::check_filter;
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
-use crate::db::{ClaimKey, DeadLetterEntry, InboxDatabase, StoredDeadLetter, SurveyRows};
+use crate::db::{ClaimKey, DeadLetterEntry, InboxDatabase, StatisticsRows, StoredDeadLetter};
 pub(super) use change::Force;
 
 /// The filter conditions that select dead letters.
@@ -109,7 +109,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         };
         let reading = self.admin.read(|conn, statements| {
             Box::pin(async move {
-                SurveyRows::<Db>::new(conn, *statements)
+                StatisticsRows::<Db>::new(conn, *statements)
                     .is_processed(key)
                     .await
             })

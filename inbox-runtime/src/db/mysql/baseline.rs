@@ -3,9 +3,9 @@
 use inbox_core::__private::Backend as _;
 use sqlx::{MySql, MySqlConnection};
 
-use super::dialect::{Flavour, Statements, literal};
+use super::dialect::{Flavor, Statements, literal};
 use crate::db::dialect::list;
-use crate::db::driver::{Answers, Row, garbled, run};
+use crate::db::driver::{QueryResults, Row, garbled, run};
 
 /// The settings that are set back, in this order. The server has no RESET ALL.
 const SETTINGS: &[&str] = &[
@@ -78,24 +78,24 @@ impl Baseline {
         conn: &mut MySqlConnection,
         statements: &Statements,
     ) -> sqlx::Result<Self> {
-        let flavour = statements.flavour;
+        let flavor = statements.flavor;
         let of_transactions = ["isolation", "read_only"]
-            .map(|name| format!("{}_{name}", flavour.transaction_prefix()));
+            .map(|name| format!("{}_{name}", flavor.transaction_prefix()));
         let mut names = vec!["innodb_lock_wait_timeout"];
         names.extend(SETTINGS);
         names.extend(of_transactions.iter().map(String::as_str));
-        if flavour.is_mariadb {
+        if flavor.is_mariadb {
             names.extend(MARIADB_SETTINGS);
         } else {
             names.extend(MYSQL_SETTINGS);
         }
-        if flavour.has_snapshot_isolation {
+        if flavor.has_snapshot_isolation {
             names.push("innodb_snapshot_isolation");
         }
         let values = list(&names, |name| format!("CAST(@@SESSION.{name} AS CHAR)"));
-        let fingerprint = fingerprint(flavour);
+        let fingerprint = fingerprint(flavor);
         let select = format!("SELECT {values}; {fingerprint}");
-        let rows = Answers::<MySql>::to(conn, select).await.into_rows()?;
+        let rows = QueryResults::<MySql>::to(conn, select).await.into_rows()?;
         let (row, rest) = rows.split_first().ok_or_else(garbled)?;
 
         let mut text =
@@ -103,12 +103,12 @@ impl Baseline {
         for (column, name) in names.iter().enumerate() {
             text += &format!(", {name} = {}", as_sql(row.optional_text(column)?));
         }
-        if flavour.is_mariadb {
+        if flavor.is_mariadb {
             text += ", system_versioning_asof = DEFAULT";
         }
         text += &format!("; DO RELEASE_ALL_LOCKS(); {fingerprint}");
-        if flavour.has_user_variables {
-            text += &format!("; {}", flavour.user_variables());
+        if flavor.has_user_variables {
+            text += &format!("; {}", flavor.user_variables());
         }
         Ok(Self {
             clean_up: text,
@@ -127,7 +127,7 @@ impl Baseline {
             Some(then) => format!("{}; {then}", self.clean_up),
             None => self.clean_up.clone(),
         };
-        let rows = Answers::<MySql>::to(conn, text).await.into_rows()?;
+        let rows = QueryResults::<MySql>::to(conn, text).await.into_rows()?;
         let (fingerprint, variables) = rows
             .split_at_checked(self.fingerprint.len())
             .ok_or_else(garbled)?;
@@ -150,8 +150,8 @@ impl Baseline {
 }
 
 /// Selects rows of a name and a value.
-fn fingerprint(flavour: Flavour) -> String {
-    let created = if flavour.is_mariadb {
+fn fingerprint(flavor: Flavor) -> String {
+    let created = if flavor.is_mariadb {
         "Com_create_temporary_table"
     } else {
         "Com_create_table"

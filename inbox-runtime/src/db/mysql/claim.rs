@@ -7,7 +7,9 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::Statements;
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{State, Xid};
-use crate::db::claim::{Claim, ClaimKey, Claimed, Claiming, Claims, Existing, read_history};
+use crate::db::claim::{
+    Claim, ClaimKey, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
+};
 use crate::db::driver::{garbled, run};
 use crate::db::session::Sessions as _;
 
@@ -20,7 +22,7 @@ impl Claiming for MySql {
         statements: &Statements,
         state: &mut State,
         claims: &Claims<'_>,
-    ) -> sqlx::Result<Vec<Claimed>> {
+    ) -> sqlx::Result<Vec<ClaimOutcome>> {
         Self::begin(conn, statements, state, claims.begin).await?;
         let xid = state.transaction.ok_or_else(garbled)?;
         let mut are_won = Vec::with_capacity(claims.claims.len());
@@ -30,9 +32,9 @@ impl Claiming for MySql {
         // The claim timeout is for the claims alone.
         set_lock_wait(conn, &state.baseline.lock_wait).await?;
         // After all claims: an earlier snapshot would not show what one of them waited for.
-        let mut answers = Vec::with_capacity(claims.claims.len());
+        let mut results = Vec::with_capacity(claims.claims.len());
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
-            answers.push(if is_won {
+            results.push(if is_won {
                 let history = if claim.is_leased {
                     &statements.sql.leased_history
                 } else {
@@ -41,10 +43,10 @@ impl Claiming for MySql {
                 let select = claim.key.query::<Self>(history.text());
                 read_history(&select.one(conn).await?, xid.0.to_string())?
             } else {
-                Claimed::Duplicate
+                ClaimOutcome::Duplicate
             });
         }
-        Ok(answers)
+        Ok(results)
     }
 
     async fn existing(
@@ -52,13 +54,13 @@ impl Claiming for MySql {
         statements: &Statements,
         _state: &mut State,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<Existing>> {
+    ) -> sqlx::Result<Vec<ExistingClaim>> {
         let mut existing = Vec::with_capacity(keys.len());
         for key in keys {
             let select = key.query::<Self>(statements.sql.existing.text());
             existing.push(match select.optional(conn).await? {
-                None => Existing::Absent,
-                Some(row) => Existing::Claim {
+                None => ExistingClaim::Absent,
+                Some(row) => ExistingClaim::Claim {
                     payload_hash: row.optional_bytes(0)?,
                     age: Duration::from_micros(row.integer(1)?),
                 },

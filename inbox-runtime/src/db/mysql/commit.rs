@@ -6,18 +6,18 @@ use super::dialect::{Statements, binary};
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, Committing, Done};
+use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
 use crate::db::dialect::list;
-use crate::db::driver::{Answers, run, uneven_depth};
-use crate::db::stored::{Ending, StoredRows};
-use crate::db::{answer, attempts};
+use crate::db::driver::{QueryResults, run, uneven_depth};
+use crate::db::stored::{FinalStatus, StoredRows};
+use crate::db::{attempts, response};
 
 impl Committing for MySql {
     async fn fence_and_commit(
         conn: &mut MySqlConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         state.committing = None;
@@ -28,14 +28,14 @@ impl Committing for MySql {
             return (outcome, None);
         }
         match StoredRows::<Self>::new(conn, statements)
-            .end(done.leases, Ending::Done)
+            .end(done.leases, FinalStatus::Done)
             .await
         {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (CommitOutcome::Failed(error), None),
         }
-        if let Err(error) = answer::remember::<Self>(conn, statements, done).await {
+        if let Err(error) = response::store::<Self>(conn, statements, done).await {
             return (CommitOutcome::Failed(error), None);
         }
         for key in done.keys_with_failures() {
@@ -51,11 +51,11 @@ impl Committing for MySql {
         (outcome, None)
     }
 
-    async fn fence_rehearsal(
+    async fn fence_dry_run(
         conn: &mut MySqlConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
         let xid = state.transaction.ok_or(CommitOutcome::Gone)?;
         fence(conn, statements, xid, done.keys).await
@@ -80,7 +80,7 @@ async fn fence(
         ),
         ("nonce", &xid.0.to_string()),
     ]);
-    let rows = Answers::<MySql>::to(conn, count).await.into_rows();
+    let rows = QueryResults::<MySql>::to(conn, count).await.into_rows();
     // A query that the handler dropped half-way can leave its answer in place of ours.
     let row = rows.map_err(fence_failed)?.pop();
     let count = row.and_then(|row| row.text(0).ok()?.strip_prefix("fenced ")?.parse().ok());
@@ -99,14 +99,14 @@ async fn fence(
 
 async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -> CommitOutcome {
     // No time limit may cut a COMMIT short. MySQL has none that could.
-    let no_limit = if statements.flavour.is_mariadb {
+    let no_limit = if statements.flavor.is_mariadb {
         "SET SESSION max_statement_time = 0"
     } else {
         "DO 0"
     };
     let text = format!("{no_limit}; XA END {xid}; XA COMMIT {xid} ONE PHASE");
-    let answers = Answers::<MySql>::to(conn, text).await;
-    match (answers.completed, answers.error) {
+    let results = QueryResults::<MySql>::to(conn, text).await;
+    match (results.completed, results.error) {
         (3, None) => CommitOutcome::Committed,
         (_, None) => CommitOutcome::Garbled,
         // Without a word from the server, it may have run the whole text.

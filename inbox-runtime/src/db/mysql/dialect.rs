@@ -26,7 +26,7 @@ pub(crate) struct Statements {
     pub(super) sql: MySqlSql,
     pub(super) shared_sql: SharedSql,
     pub(super) rowwise_sql: RowwiseSql,
-    pub(super) flavour: Flavour,
+    pub(super) flavor: Flavor,
 }
 
 impl Dialect for MySql {
@@ -72,7 +72,7 @@ impl Dialect for MySql {
 
 /// The product and version of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Flavour {
+pub(super) struct Flavor {
     pub(super) is_mariadb: bool,
     version: (u32, u32),
     /// Whether the account may run [`user_variables`](Self::user_variables).
@@ -81,7 +81,7 @@ pub(super) struct Flavour {
     pub(super) has_snapshot_isolation: bool,
 }
 
-impl Flavour {
+impl Flavor {
     pub(super) fn of_version(text: &str) -> Self {
         let is_mariadb = text.contains("MariaDB");
         // What a server behind some proxies says before its own version.
@@ -133,7 +133,7 @@ impl Flavour {
     }
 }
 
-impl fmt::Display for Flavour {
+impl fmt::Display for Flavor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let product = if self.is_mariadb { "MariaDB" } else { "MySQL" };
         write!(f, "{product} {}.{}", self.version.0, self.version.1)
@@ -169,12 +169,12 @@ mod tests {
 
     #[test]
     fn a_version_tells_the_product() {
-        let mariadb = Flavour::of_version("10.11.19-MariaDB-0+deb12u1");
+        let mariadb = Flavor::of_version("10.11.19-MariaDB-0+deb12u1");
         assert_eq!(mariadb.to_string(), "MariaDB 10.11");
         assert!(mariadb.is_supported());
-        assert!(!Flavour::of_version("5.5.5-10.5.8-MariaDB").is_supported());
-        assert!(Flavour::of_version("8.0.36-28").is_supported());
-        assert!(!Flavour::of_version("5.7.44-log").is_supported());
+        assert!(!Flavor::of_version("5.5.5-10.5.8-MariaDB").is_supported());
+        assert!(Flavor::of_version("8.0.36-28").is_supported());
+        assert!(!Flavor::of_version("5.7.44-log").is_supported());
     }
 
     #[test]

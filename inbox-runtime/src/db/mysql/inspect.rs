@@ -7,12 +7,12 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{MySql, MySqlConnection};
 
 use super::baseline::Baseline;
-use super::dialect::{Flavour, MySqlSql, SQL_FILES, Statements};
+use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::session::Xid;
 use crate::db::dialect::TableNames;
-use crate::db::driver::{Answers, one_row, run};
-use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::driver::{QueryResults, one_row, run};
+use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::session::{Sessions as _, TransactionOptions};
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
@@ -23,9 +23,9 @@ const SMALL_PACKET: u64 = 16 * 1024 * 1024;
 pub(super) async fn inspect(
     conn: &mut MySqlConnection,
     tables: &Tables,
-    requisites: &Requisites,
+    options: &InspectOptions,
 ) -> sqlx::Result<Inspection<MySql>> {
-    let flavour = flavour(conn).await?;
+    let flavor = flavor(conn).await?;
     let settings = Settings::read(conn).await?;
     let database = resolve_database(conn, tables).await?;
     let mut findings = match &database {
@@ -34,7 +34,7 @@ pub(super) async fn inspect(
             "the pool's connections have no database: name one in their address, or with `.schema(..)`",
         )],
     };
-    check_server(&settings, flavour, requisites, &mut findings);
+    check_server(&settings, flavor, options, &mut findings);
     check_sessions(&settings, &mut findings);
     let names = TableNames::new::<MySql>(tables, &database.unwrap_or_default());
     let files = SqlFiles::new(SQL_FILES, &names);
@@ -43,17 +43,17 @@ pub(super) async fn inspect(
         shared_sql: SharedSql::load(&files)?,
         rowwise_sql: RowwiseSql::load(&files)?,
         tables: names,
-        flavour,
+        flavor,
     };
     // Otherwise it would fail for a reason that has been named already.
-    if flavour.is_supported() && settings.is_on("autocommit") {
-        findings.extend(check_transaction(conn, &statements, requisites).await?);
+    if flavor.is_supported() && settings.is_on("autocommit") {
+        findings.extend(check_transaction(conn, &statements, options).await?);
     }
     Ok(Inspection {
         findings,
         statements,
-        largest_payload: (
-            settings.largest_packet().saturating_sub(BESIDE_PAYLOAD),
+        max_payload: (
+            settings.max_packet().saturating_sub(STATEMENT_OVERHEAD),
             "max_allowed_packet",
         ),
     })
@@ -71,27 +71,27 @@ pub(super) async fn resolve_database(
     row.optional_text(0)
 }
 
-async fn flavour(conn: &mut MySqlConnection) -> sqlx::Result<Flavour> {
+async fn flavor(conn: &mut MySqlConnection) -> sqlx::Result<Flavor> {
     let version = one_row::<MySql>(conn, "SELECT VERSION()").await?.text(0)?;
-    let mut flavour = Flavour::of_version(&version);
-    flavour.has_user_variables = run::<MySql>(conn, flavour.user_variables()).await.is_ok();
+    let mut flavor = Flavor::of_version(&version);
+    flavor.has_user_variables = run::<MySql>(conn, flavor.user_variables()).await.is_ok();
     let probe = "SELECT @@innodb_snapshot_isolation";
-    flavour.has_snapshot_isolation = run::<MySql>(conn, probe).await.is_ok();
-    Ok(flavour)
+    flavor.has_snapshot_isolation = run::<MySql>(conn, probe).await.is_ok();
+    Ok(flavor)
 }
 
 fn check_server(
     settings: &Settings,
-    flavour: Flavour,
-    requisites: &Requisites,
+    flavor: Flavor,
+    options: &InspectOptions,
     findings: &mut Vec<Finding>,
 ) {
-    if !flavour.is_supported() {
+    if !flavor.is_supported() {
         findings.push(Finding::problem(format!(
-            "the server is {flavour}: MariaDB 10.6 or MySQL 8.0, or a later one, is needed"
+            "the server is {flavor}: MariaDB 10.6 or MySQL 8.0, or a later one, is needed"
         )));
     }
-    if requisites.behind_pooler {
+    if options.behind_pooler {
         findings.push(Finding::problem(
             "on MariaDB and MySQL the inbox needs sessions of its own: remove `.behind_transaction_pooler()`, and \
              connect directly",
@@ -125,7 +125,7 @@ fn check_server(
             ));
         }
     }
-    let packet = settings.largest_packet();
+    let packet = settings.max_packet();
     if packet < SMALL_PACKET {
         findings.push(Finding::warning(format!(
             "max_allowed_packet = {packet}: a message of about that size can be neither processed nor kept as a dead \
@@ -136,13 +136,13 @@ fn check_server(
         let limit = settings.get(name);
         let limit = limit.and_then(|text| text.parse().ok()).filter(|s| *s > 0);
         if let Some(limit) = limit.map(Duration::from_secs)
-            && limit < requisites.max_handler
+            && limit < options.max_handler
         {
             findings.push(Finding::warning(format!(
                 "{name} = {} s is shorter than the longest handler timeout of {} s: a handler that waits for \
                  something else than the database is cut off earlier",
                 limit.as_secs(),
-                requisites.max_handler.as_secs_f64()
+                options.max_handler.as_secs_f64()
             )));
         }
     }
@@ -196,22 +196,22 @@ fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
 async fn check_transaction(
     conn: &mut MySqlConnection,
     statements: &Statements,
-    requisites: &Requisites,
+    options: &InspectOptions,
 ) -> sqlx::Result<Option<Finding>> {
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,
-        claim_timeout: requisites.claim_timeout,
-        idle_limit: requisites.max_handler,
+        claim_timeout: options.claim_timeout,
+        idle_limit: options.max_handler,
     };
     let begin = MySql::begin_text(statements, &options);
     let xid = Xid::new();
     let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
-    let rehearsal = async {
+    let dry_run = async {
         let baseline = Baseline::read(conn, statements).await?;
         let ran = run::<MySql>(conn, transaction).await;
         ran.and(baseline.restore(conn, None).await)
     };
-    match rehearsal.await {
+    match dry_run.await {
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
             "the server refuses the XA transaction that a handler runs in, or its settings ({refusal}); connect \
              directly to MariaDB or MySQL, outside of a Galera cluster"
@@ -225,7 +225,7 @@ struct Settings(HashMap<String, String>);
 
 impl Settings {
     async fn read(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
-        let rows = Answers::<MySql>::to(conn, "SHOW VARIABLES")
+        let rows = QueryResults::<MySql>::to(conn, "SHOW VARIABLES")
             .await
             .into_rows()?;
         let pairs = rows.iter().map(|row| Ok((row.text(0)?, row.text(1)?)));
@@ -240,7 +240,7 @@ impl Settings {
         !matches!(self.get(name), None | Some("OFF" | "0" | ""))
     }
 
-    fn largest_packet(&self) -> u64 {
+    fn max_packet(&self) -> u64 {
         let bytes = self.get("max_allowed_packet");
         bytes.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX)
     }

@@ -3,7 +3,7 @@
 use sqlx::{ConnectOptions as _, Connection as _, MySql, MySqlPool};
 
 use crate::db::driver::{Query, run};
-use crate::db::session::INTERRUPT_LIMIT;
+use crate::db::session::INTERRUPT_TIMEOUT;
 
 /// How to find a session. Its id is not enough, because a restarted server gives it to somebody else.
 #[derive(Debug, Clone)]
@@ -21,7 +21,7 @@ pub(super) struct Interrupt {
 impl Interrupt {
     /// If this fails, the time limits of the session end it later.
     pub(super) async fn run(self) {
-        let _ = sqlx_core::rt::timeout(INTERRUPT_LIMIT, self.kill()).await;
+        let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, self.kill()).await;
     }
 
     async fn kill(self) -> sqlx::Result<()> {

@@ -20,7 +20,7 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{MySql, MySqlConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{Inspection, Requisites};
+use crate::db::inspect::{InspectOptions, Inspection};
 use crate::db::migrate::MigrationError;
 
 impl InboxDatabase for MySql {}
@@ -43,9 +43,9 @@ impl Storage for MySql {
     async fn inspect(
         conn: &mut MySqlConnection,
         tables: &Tables,
-        requisites: &Requisites,
+        options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
-        inspect::inspect(conn, tables, requisites).await
+        inspect::inspect(conn, tables, options).await
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

@@ -4,28 +4,28 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
 use crate::db::dialect::{TableNames, list};
-use crate::db::driver::{Answers, Query, Row, one_row, run};
+use crate::db::driver::{Query, QueryResults, Row, one_row, run};
 use crate::db::retention::{
-    LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, STATEMENT_LIMIT, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_needed,
 };
 use crate::db::time::microseconds;
 
 /// How many keys one DELETE names.
-const AT_ONCE: usize = 1_000;
+const BATCH_SIZE: usize = 1_000;
 
 /// Before any time that a table can hold.
 const EARLIEST: &str = "1000-01-01";
 
-impl Retention for MySql {
+impl Purging for MySql {
     async fn purge(
         conn: &mut MySqlConnection,
         statements: &Statements,
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
-        let mut limits = vec![("innodb_lock_wait_timeout", seconds(LOCK_WAIT))];
+        let mut limits = vec![("innodb_lock_wait_timeout", seconds(LOCK_TIMEOUT))];
         // MySQL cannot limit a statement that writes.
-        if statements.flavour.is_mariadb {
-            limits.push(("max_statement_time", seconds(STATEMENT_LIMIT)));
+        if statements.flavor.is_mariadb {
+            limits.push(("max_statement_time", seconds(STATEMENT_TIMEOUT)));
         }
         // Lock and limits belong to the session, which the caller closes after an error.
         let lock = lock_name("purge", &statements.tables.processed);
@@ -92,7 +92,7 @@ async fn delete_expired(
     let is_equal = |column| format!("{column} = expired_{column}");
     let has_key = Vec::from_iter(key.iter().map(is_equal)).join(" AND ");
     let mut removed = 0;
-    for keys in keys.chunks(AT_ONCE) {
+    for keys in keys.chunks(BATCH_SIZE) {
         // A join, because for a long IN list the server scans the table, and so waits for every claim in work.
         // Checks the time again, for rows that changed meanwhile; `+ INTERVAL 0` keeps it off the index.
         let delete = format!(
@@ -101,8 +101,8 @@ async fn delete_expired(
              WHERE {time} + INTERVAL 0 SECOND < '{cutoff}'",
             keys.join(" UNION ALL ")
         );
-        let answers = Answers::<MySql>::to(conn, delete).await;
-        removed += answers.error.map_or(Ok(answers.rows_affected), Err)?;
+        let results = QueryResults::<MySql>::to(conn, delete).await;
+        removed += results.error.map_or(Ok(results.rows_affected), Err)?;
     }
     Ok(Purged::Rows {
         examined: rows.len() as u64,

@@ -54,7 +54,7 @@ impl Sessions for MySql {
         let baseline = Baseline::read(conn, statements).await?;
         // Ended behind the driver's back, so that it goes on counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
-        let process_list = statements.flavour.process_list();
+        let process_list = statements.flavor.process_list();
         let client = format!(
             "COMMIT; SELECT CONNECTION_ID(), (SELECT HOST FROM {process_list} WHERE ID = CONNECTION_ID())"
         );
@@ -99,7 +99,7 @@ impl Sessions for MySql {
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
         let idle = seconds(options.idle_limit);
         // The second one ends the statement of a process that is gone; on MySQL, only a SELECT.
-        let limits = if statements.flavour.is_mariadb {
+        let limits = if statements.flavor.is_mariadb {
             [
                 ("idle_transaction_timeout", idle),
                 ("max_statement_time", idle),
@@ -108,14 +108,14 @@ impl Sessions for MySql {
             [("wait_timeout", idle), ("max_execution_time", idle * 1000)]
         };
         // Not LEAST: MySQL takes its result for a decimal, which these settings refuse.
-        let limits = list(limits, |(name, most)| {
+        let limits = list(limits, |(name, limit)| {
             format!(
-                "{name} = IF(@@{name} > 0 AND @@{name} < {most}, @@{name}, CAST({most} AS UNSIGNED))"
+                "{name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
             )
         });
         // InnoDB's own REPEATABLE READ reads from the snapshot, but writes over what was committed since.
         let (isolation, check_writes) = match options.isolation {
-            Isolation::RepeatableRead if statements.flavour.has_snapshot_isolation => (
+            Isolation::RepeatableRead if statements.flavor.has_snapshot_isolation => (
                 Isolation::RepeatableRead,
                 ", innodb_snapshot_isolation = ON",
             ),

@@ -4,15 +4,15 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary};
 use super::session::State;
-use crate::db::driver::Answers;
+use crate::db::driver::QueryResults;
 use crate::db::stored::lease::{Leasing, lease_rowwise};
 use crate::db::stored::notify::Notifying;
-use crate::db::stored::order::{Advancing, first_in_line};
+use crate::db::stored::order::{Advancing, select_head};
 use crate::db::stored::receipt::{Storing, insert_rowwise};
-use crate::db::stored::{LeaseTerms, LeasedMessage, Received, StoredRows};
+use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for MySql {
-    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
         insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
     }
 }
@@ -39,12 +39,15 @@ impl Advancing for MySql {
         keys: &[&str],
     ) -> sqlx::Result<Vec<i64>> {
         // Well below the smallest usual `max_allowed_packet`.
-        const KEYS_AT_ONCE: usize = 256;
+        const KEYS_PER_QUERY: usize = 256;
         let (consumer, mut heads) = (binary(consumer), Vec::new());
-        for keys in keys.chunks(KEYS_AT_ONCE) {
-            let select = |key| first_in_line(rows.table, &consumer, &binary(key));
+        for keys in keys.chunks(KEYS_PER_QUERY) {
+            let select = |key| select_head(rows.table, &consumer, &binary(key));
             let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
-            for first in Answers::<Self>::to(rows.conn, selects).await.into_rows()? {
+            for first in QueryResults::<Self>::to(rows.conn, selects)
+                .await
+                .into_rows()?
+            {
                 if first.text(1)? == "waiting" {
                     heads.push(first.integer(0)?);
                 }

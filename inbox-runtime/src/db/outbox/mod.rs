@@ -15,15 +15,15 @@
 //! it, so a relay that acts on an old reading sends copies, but nothing out of order. `next_attempt_at` only says when a
 //! line is worth reading; the first of each line has one, unless it is dead.
 
-mod look;
 mod operator;
 mod record;
 mod rows;
+mod status;
 mod take;
 
-pub use look::OutboxSize;
 pub use operator::OutboxEntry;
-pub(crate) use record::Fate;
+pub(crate) use record::PublishOutcome;
 pub use rows::OutboxState;
 pub(crate) use rows::{OutboxRows, RoundBegin};
-pub(crate) use take::{Round, Unsent};
+pub use status::OutboxSize;
+pub(crate) use take::{OutboxMessage, Round};

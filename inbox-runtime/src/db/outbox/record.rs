@@ -12,7 +12,7 @@ use crate::db::sql::SharedSql;
 
 /// What an attempt to send a message came to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fate {
+pub(crate) enum PublishOutcome {
     /// The broker has confirmed it.
     Sent,
     /// Its destination has not answered yet. That is no failure, but it holds its key.
@@ -38,7 +38,7 @@ pub(crate) enum Fate {
     },
 }
 
-impl Fate {
+impl PublishOutcome {
     /// Returns the UPDATE that records this for the rows `ids`, and the value of its `$1`.
     fn update(&self, sql: &SharedSql, ids: &str) -> (String, Option<&FailureText>) {
         let ids = ("ids", ids);
@@ -78,27 +78,27 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         rows: Vec<i64>,
     ) -> sqlx::Result<()> {
         changed::<Db>(self.conn, "SAVEPOINT unmarked".to_owned()).await?;
-        round.marked_ahead = Some(self.mark_outside_lines(rows).await?);
+        round.marked_ahead = Some(self.mark_unblocked_sent(rows).await?);
         Ok(())
     }
 
-    /// Writes the fates of the rows that were tried. Returns whether that has made other rows due.
+    /// Writes the outcomes of the rows that were tried. Returns whether that has made other rows due.
     pub(crate) async fn record(
         &mut self,
         round: &Round,
-        fates: &[(i64, Fate)],
+        outcomes: &[(i64, PublishOutcome)],
     ) -> sqlx::Result<bool> {
-        let is_all = self.mark_sent(round, fates).await?.done == fates.len();
-        let fates = if is_all { &[] } else { fates };
-        let mut keys = self.held_keys(fates).await?;
-        keys.extend(round.lines.iter().cloned());
+        let is_all = self.mark_sent(round, outcomes).await?.done == outcomes.len();
+        let outcomes = if is_all { &[] } else { outcomes };
+        let mut keys = self.held_keys(outcomes).await?;
+        keys.extend(round.queues.iter().cloned());
         let mut alike = BTreeMap::<_, Vec<_>>::new();
-        for (row, fate) in fates {
-            alike.entry(fate).or_default().push(*row);
+        for (row, outcome) in outcomes {
+            alike.entry(outcome).or_default().push(*row);
         }
         let sql = Db::sql(self.statements);
-        for (fate, rows) in alike {
-            let (update, failure) = fate.update(sql, &id_list(rows));
+        for (outcome, rows) in alike {
+            let (update, failure) = outcome.update(sql, &id_list(rows));
             let Some(failure) = failure else {
                 changed::<Db>(self.conn, update).await?;
                 continue;
@@ -106,8 +106,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             let update = Query::<Db>::new(update).text(failure.as_str()).uncached();
             update.execute(self.conn).await?;
         }
-        if !round.behind.is_empty() {
-            let ids = id_list(round.behind.iter().copied());
+        if !round.blocked.is_empty() {
+            let ids = id_list(round.blocked.iter().copied());
             changed::<Db>(self.conn, sql.record_blocked.fill(&[("ids", &ids)])).await?;
         }
         self.advance(&Vec::from_iter(keys.iter().map(String::as_str)))
@@ -115,8 +115,14 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// Leaves those that stand in lines. Most rounds have no other rows, and so need not ask for lines.
-    async fn mark_sent(&mut self, round: &Round, fates: &[(i64, Fate)]) -> sqlx::Result<Marked> {
-        let sent = fates.iter().filter(|(_, fate)| *fate == Fate::Sent);
+    async fn mark_sent(
+        &mut self,
+        round: &Round,
+        outcomes: &[(i64, PublishOutcome)],
+    ) -> sqlx::Result<Marked> {
+        let sent = outcomes
+            .iter()
+            .filter(|(_, outcome)| *outcome == PublishOutcome::Sent);
         let sent = Vec::from_iter(sent.map(|(row, _)| *row));
         if let Some(marked) = round.marked_ahead {
             if marked.wanted == sent.len() {
@@ -124,10 +130,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             }
             changed::<Db>(self.conn, "ROLLBACK TO SAVEPOINT unmarked".to_owned()).await?;
         }
-        self.mark_outside_lines(sent).await
+        self.mark_unblocked_sent(sent).await
     }
 
-    async fn mark_outside_lines(&mut self, rows: Vec<i64>) -> sqlx::Result<Marked> {
+    async fn mark_unblocked_sent(&mut self, rows: Vec<i64>) -> sqlx::Result<Marked> {
         let wanted = rows.len();
         let update = Db::sql(self.statements)
             .record_sent_unblocked
@@ -137,11 +143,14 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// The lines that these rows stand in now. That may be news: an answer can be late, and another relay quicker.
-    async fn held_keys(&mut self, fates: &[(i64, Fate)]) -> sqlx::Result<BTreeSet<String>> {
-        if fates.is_empty() {
+    async fn held_keys(
+        &mut self,
+        outcomes: &[(i64, PublishOutcome)],
+    ) -> sqlx::Result<BTreeSet<String>> {
+        if outcomes.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let rows = has_id(fates.iter().map(|(row, _)| *row));
+        let rows = has_id(outcomes.iter().map(|(row, _)| *row));
         let select = format!("SELECT held_key FROM {} WHERE {rows}", self.table);
         let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
         rows.iter()

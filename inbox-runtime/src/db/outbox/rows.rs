@@ -7,7 +7,7 @@ use crate::db::driver::{Query, Row, changed};
 use crate::db::lock::{lock, locking};
 
 /// How many lines one statement reads. SQLite joins no more than 500 SELECTs.
-const LINES_AT_ONCE: usize = 64;
+const KEYS_PER_QUERY: usize = 64;
 
 /// Why a message is still in the outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,15 +97,15 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 
     /// Runs a SELECT for each key, whose parameter `select` is given. Sorts the rows by their first column, the id.
-    pub(super) async fn lines(
+    pub(super) async fn queues(
         &mut self,
         keys: &[&str],
         select: impl Fn(&str) -> String,
     ) -> sqlx::Result<Vec<Row<Db>>> {
         let mut rows = Vec::new();
-        for keys in keys.chunks(LINES_AT_ONCE) {
-            let line = |n| select(&format!("${n}"));
-            let all = Vec::from_iter((1..=keys.len()).map(line)).join(" UNION ALL ");
+        for keys in keys.chunks(KEYS_PER_QUERY) {
+            let queue = |n| select(&format!("${n}"));
+            let all = Vec::from_iter((1..=keys.len()).map(queue)).join(" UNION ALL ");
             let select = Query::<Db>::new(format!("{all} ORDER BY 1")).uncached();
             let select = keys.iter().copied().fold(select, Query::id);
             rows.extend(select.all(self.conn).await?);
@@ -123,7 +123,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
             )
         };
         let mut next = Vec::new();
-        for first in self.lines(keys, first).await? {
+        for first in self.queues(keys, first).await? {
             if first.flag(1)? {
                 next.push(first.integer(0)?);
             }
@@ -141,5 +141,5 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
 
 /// The condition for a row that is delayed or has failed, and whose time has come.
 pub(super) fn is_due<Db: Dialect>() -> String {
-    Db::has_come("next_attempt_at", Db::CURRENT_TIME)
+    Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
 }

@@ -21,7 +21,7 @@ const SMALL: usize = BYTES / ROWS;
 
 /// A message that may be sent.
 #[derive(Debug)]
-pub(crate) struct Unsent {
+pub(crate) struct OutboxMessage {
     /// Its row.
     pub(crate) row: i64,
     /// Where it goes.
@@ -37,11 +37,11 @@ pub(crate) struct Unsent {
     /// For how long every attempt has found it unroutable.
     pub(crate) unroutable_for: Duration,
     bytes: usize,
-    is_in_line: bool,
-    may_go: bool,
+    is_queued: bool,
+    is_ready: bool,
 }
 
-impl Unsent {
+impl OutboxMessage {
     /// Reads a row of one of the `take_` statements.
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
@@ -53,8 +53,8 @@ impl Unsent {
             attempts: row.integer(5)?,
             unroutable_for: Duration::from_micros(row.integer(6)?),
             bytes: row.integer(7)?,
-            is_in_line: row.optional_bytes(8)?.is_some(),
-            may_go: row.flag(9)?,
+            is_queued: row.optional_bytes(8)?.is_some(),
+            is_ready: row.flag(9)?,
         })
     }
 }
@@ -62,15 +62,15 @@ impl Unsent {
 /// What one round of a relay has found besides its messages.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
-    messages: Vec<Unsent>,
+    messages: Vec<OutboxMessage>,
     /// Whether more may be ready than it has taken.
     pub(crate) is_full: bool,
     /// Whether that may be new messages.
     pub(crate) has_more_new: bool,
     /// Rows that have to wait behind another.
-    pub(super) behind: Vec<i64>,
+    pub(super) blocked: Vec<i64>,
     /// The keys whose lines it has read, or adds to.
-    pub(super) lines: BTreeSet<String>,
+    pub(super) queues: BTreeSet<String>,
     pub(super) marked_ahead: Option<Marked>,
 }
 
@@ -83,15 +83,18 @@ pub(super) struct Marked {
 
 impl Round {
     /// Whether it has something to record even if it sends nothing.
-    pub(crate) const fn lines_up(&self) -> bool {
-        !self.behind.is_empty()
+    pub(crate) const fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
     }
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Reads the oldest pending messages, and `with_due` also those that have waited long enough. Those of one key
     /// are the next of that key, in their order.
-    pub(crate) async fn take(&mut self, with_due: bool) -> sqlx::Result<(Round, Vec<Unsent>)> {
+    pub(crate) async fn take(
+        &mut self,
+        with_due: bool,
+    ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         let mut round = Round::default();
         if with_due {
             self.take_due(&mut round).await?;
@@ -108,14 +111,14 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await?;
         round.has_more_new = messages.len() == ROWS;
         for message in messages {
-            if message.may_go {
-                round.messages.push(Unsent {
+            if message.is_ready {
+                round.messages.push(OutboxMessage {
                     is_new: true,
                     ..message
                 });
             } else {
-                round.behind.push(message.row);
-                round.lines.extend(message.key);
+                round.blocked.push(message.row);
+                round.queues.extend(message.key);
             }
         }
         Ok(())
@@ -123,41 +126,45 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     async fn take_due(&mut self, round: &mut Round) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
-        let mut in_lines = BTreeSet::new();
+        let mut queued = BTreeSet::new();
         for message in self.read(&sql.take_due, round).await? {
-            if message.is_in_line {
-                in_lines.insert(message.row);
-                round.lines.extend(message.key);
+            if message.is_queued {
+                queued.insert(message.row);
+                round.queues.extend(message.key);
             } else {
                 round.messages.push(message);
             }
         }
-        let keys = Vec::from_iter(round.lines.iter().map(String::as_str));
+        let keys = Vec::from_iter(round.queues.iter().map(String::as_str));
         let (small, limit) = (SMALL.to_string(), (ROWS / keys.len().max(1)).to_string());
         let select = |key: &str| {
             sql.take_blocked
                 .fill(&[("small", &small), ("key", key), ("limit", &limit)])
         };
         let mut stopped = HashSet::new();
-        for row in self.lines(&keys, select).await? {
-            let message = Unsent::read(&row)?;
-            if !message.may_go || stopped.contains(&message.key) {
+        for row in self.queues(&keys, select).await? {
+            let message = OutboxMessage::read(&row)?;
+            if !message.is_ready || stopped.contains(&message.key) {
                 stopped.insert(message.key);
             } else {
-                in_lines.remove(&message.row);
+                queued.remove(&message.row);
                 round.messages.push(message);
             }
         }
         // They are due, but a transaction that committed late has put another before them.
-        round.behind.extend(in_lines);
+        round.blocked.extend(queued);
         Ok(())
     }
 
-    async fn read(&mut self, select: &Template, round: &mut Round) -> sqlx::Result<Vec<Unsent>> {
+    async fn read(
+        &mut self,
+        select: &Template,
+        round: &mut Round,
+    ) -> sqlx::Result<Vec<OutboxMessage>> {
         let select = select.fill(&[("small", &SMALL.to_string()), ("limit", &ROWS.to_string())]);
         let rows = Query::<Db>::new(select).all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
-        rows.iter().map(Unsent::read).collect()
+        rows.iter().map(OutboxMessage::read).collect()
     }
 
     /// Ends the round where they no longer fit into memory.

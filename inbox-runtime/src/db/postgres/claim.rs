@@ -10,15 +10,16 @@ use super::pipeline::{Pipeline, State, text_of};
 use super::prepared::Prepared;
 use super::session::{BEGIN_TO_READ, between_transactions, push_begin};
 use crate::db::claim::{
-    Claim, ClaimKey, Claimed, Claiming, Claims, Counted, Existing, Kept, NextClaimed,
+    AttemptCounts, Claim, ClaimKey, ClaimOutcome, Claiming, Claims, ExistingClaim, NextClaimed,
+    StoredAs,
 };
 use crate::db::dialect::Hex;
-use crate::db::driver::{Answers, Query, Row, check_depth, garbled, run};
+use crate::db::driver::{Query, QueryResults, Row, check_depth, garbled, run};
 use crate::db::session::Sessions as _;
 
 /// How long a busy session keeps its plans. The tables of failures are usually empty, so the plans scan them; once an
 /// outage has filled them, every claim would be slow until the next ANALYZE.
-const PLANS_LAST: Duration = Duration::from_secs(10);
+const PLAN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// How many claims use the same plans at least: planning costs as much as several messages.
 const CLAIMS_PER_PLAN: u32 = 100;
@@ -34,7 +35,7 @@ impl Claiming for Postgres {
         statements: &Statements,
         state: &mut State,
         claims: &Claims<'_>,
-    ) -> sqlx::Result<Vec<Claimed>> {
+    ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let mut pipeline = between_transactions(conn, statements, state)?;
         push_claims(&mut pipeline, claims);
         let rows = pipeline.run(conn).await?;
@@ -46,7 +47,7 @@ impl Claiming for Postgres {
         statements: &Statements,
         state: &mut State,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<Existing>> {
+    ) -> sqlx::Result<Vec<ExistingClaim>> {
         let mut pipeline = Pipeline::new(statements, state);
         push_existing(&mut pipeline, keys);
         read_existing(keys, &pipeline.run(conn).await?).ok_or_else(garbled)
@@ -58,7 +59,7 @@ impl Claiming for Postgres {
         state: &mut State,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
-    ) -> sqlx::Result<(Vec<Existing>, NextClaimed)> {
+    ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
         check_depth::<Self>(conn)?;
         let mut pipeline = Pipeline::new(statements, state);
         push_existing(&mut pipeline, keys);
@@ -66,12 +67,12 @@ impl Claiming for Postgres {
         if let Some(next) = next {
             push_claims(&mut pipeline, next);
         }
-        let answers = pipeline.send(conn).await;
-        if answers.completed < rollback {
-            return Err(answers.error.unwrap_or_else(garbled));
+        let results = pipeline.send(conn).await;
+        if results.completed < rollback {
+            return Err(results.error.unwrap_or_else(garbled));
         }
-        let existing = read_existing(keys, &answers.rows).ok_or_else(garbled)?;
-        Ok((existing, read_next(state, next, answers, keys.len())))
+        let existing = read_existing(keys, &results.rows).ok_or_else(garbled)?;
+        Ok((existing, read_next(state, next, results, keys.len())))
     }
 
     async fn committed_mark(
@@ -158,7 +159,7 @@ fn push_many(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>]) {
 fn discard_old_plans(pipeline: &mut Pipeline<'_>) {
     let state = &mut *pipeline.state;
     state.claims_since_planned += 1;
-    if state.claims_since_planned > CLAIMS_PER_PLAN && state.planned_at.elapsed() > PLANS_LAST {
+    if state.claims_since_planned > CLAIMS_PER_PLAN && state.planned_at.elapsed() > PLAN_LIFETIME {
         state.claims_since_planned = 0;
         state.planned_at = Instant::now();
         pipeline.push("DISCARD PLANS");
@@ -169,12 +170,12 @@ fn discard_old_plans(pipeline: &mut Pipeline<'_>) {
 pub(super) fn read_next(
     state: &mut State,
     next: Option<&Claims<'_>>,
-    answers: Answers<Postgres>,
+    results: QueryResults<Postgres>,
     rows_before: usize,
 ) -> NextClaimed {
     state.is_open = next.is_some();
     let claims = next?;
-    Some(answers.into_rows().and_then(|rows| {
+    Some(results.into_rows().and_then(|rows| {
         let rows = rows.get(rows_before..).unwrap_or_default();
         read_claims(state, claims, rows).ok_or_else(garbled)
     }))
@@ -185,36 +186,37 @@ fn read_claims(
     state: &mut State,
     claims: &Claims<'_>,
     rows: &[Row<Postgres>],
-) -> Option<Vec<Claimed>> {
+) -> Option<Vec<ClaimOutcome>> {
     state.ctids.clear();
-    let mut answers = vec![Claimed::Duplicate; claims.claims.len()];
+    let mut results = vec![ClaimOutcome::Duplicate; claims.claims.len()];
     for row in rows {
         let (words, id) = text_of(row).split_once("/ ")?;
         let mut words = words.split(' ');
         let position = claims
             .claims
             .binary_search_by_key(&id, |claim| claim.key.message_id);
-        match (words.next()?, answers.get_mut(position.ok()?)?) {
-            ("won", answer) => {
+        match (words.next()?, results.get_mut(position.ok()?)?) {
+            ("won", response) => {
                 state.ctids.extend([words.next()?, " "]);
                 let mark = words.next()?;
                 state.set_interruptible(Some(mark));
-                *answer = Claimed::Won {
-                    counted: Counted::default(),
+                *response = ClaimOutcome::Won {
+                    counted: AttemptCounts::default(),
                     kept: None,
                     mark: Some(mark.to_owned()),
                 };
             }
-            ("counted", Claimed::Won { counted, .. }) => {
-                *counted = Counted::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+            ("counted", ClaimOutcome::Won { counted, .. }) => {
+                *counted =
+                    AttemptCounts::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
             }
-            ("dead", Claimed::Won { kept, .. }) => *kept = Some(Kept::Dead),
-            ("parked", Claimed::Won { kept, .. }) => *kept = kept.or(Some(Kept::Parked)),
-            ("counted" | "dead" | "parked", Claimed::Duplicate) => {}
+            ("dead", ClaimOutcome::Won { kept, .. }) => *kept = Some(StoredAs::Dead),
+            ("parked", ClaimOutcome::Won { kept, .. }) => *kept = kept.or(Some(StoredAs::Parked)),
+            ("counted" | "dead" | "parked", ClaimOutcome::Duplicate) => {}
             _ => return None,
         }
     }
-    Some(answers)
+    Some(results)
 }
 
 fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) {
@@ -224,12 +226,12 @@ fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) {
 }
 
 /// Reads one row for each key; `None` if one is missing or something else.
-fn read_existing(keys: &[ClaimKey<'_>], rows: &[Row<Postgres>]) -> Option<Vec<Existing>> {
+fn read_existing(keys: &[ClaimKey<'_>], rows: &[Row<Postgres>]) -> Option<Vec<ExistingClaim>> {
     let read = |row| match text_of(row) {
-        "absent" => Some(Existing::Absent),
+        "absent" => Some(ExistingClaim::Absent),
         other => {
             let (seconds, hash) = other.strip_prefix("exists ")?.split_once(' ')?;
-            Some(Existing::Claim {
+            Some(ExistingClaim::Claim {
                 payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
                 age: Duration::try_from_secs_f64(seconds.parse().unwrap_or(0.0))
                     .unwrap_or_default(),

@@ -14,21 +14,21 @@ use super::pipeline::{Pipeline, State, text_of};
 use super::prepared::Prepared;
 use super::session::{between_transactions, if_same_session};
 use crate::db::claim::{ClaimKey, Claims, NextClaimed, not_withdrawn};
-use crate::db::commit::{CommitOutcome, Committing, Done, ROLL_BACK_MESSAGE};
+use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
 use crate::db::dialect::Hex;
 use crate::db::driver::{garbled, run, uneven_depth};
 
 /// COMMIT runs the query of a cursor that is to outlive it, and rolls back if that fails. `concat` keeps this one from
 /// failing when it is planned.
 const FORBID_COMMIT: &str =
-    "DECLARE inbox_rehearsal CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
+    "DECLARE inbox_dry_run CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
 
 impl Committing for Postgres {
     async fn fence_and_commit(
         conn: &mut PgConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         state.sent_commit = false;
@@ -48,9 +48,12 @@ impl Committing for Postgres {
         push_done(&mut pipeline, done);
         push_forget_failures(&mut pipeline, done, &ctids);
         // Last, because it moves the claim away from its ctid.
-        if let Some(answer) = done.answer {
-            let (claim, answer) = (text(ctids.trim()), answer.to_stored());
-            pipeline.execute(Prepared::Answer, format_args!("{claim},'{}'", Hex(&answer)));
+        if let Some(response) = done.response {
+            let (claim, response) = (text(ctids.trim()), response.to_stored());
+            pipeline.execute(
+                Prepared::Response,
+                format_args!("{claim},'{}'", Hex(&response)),
+            );
         }
         if !done.is_durable {
             pipeline.push("SET LOCAL synchronous_commit = off");
@@ -59,19 +62,19 @@ impl Committing for Postgres {
         if let Some(next) = next {
             push_claims(&mut pipeline, next);
         }
-        let answers = pipeline.send(conn).await;
+        let results = pipeline.send(conn).await;
         state.ctids = ctids;
 
         // After a half-read COPY the driver lags behind, and these are the answers to a text of the handler.
-        let first_row = answers.rows.first().map(text_of).unwrap_or_default();
-        if answers.completed >= fence && !first_row.starts_with("fenced 1") {
+        let first_row = results.rows.first().map(text_of).unwrap_or_default();
+        if results.completed >= fence && !first_row.starts_with("fenced 1") {
             return (CommitOutcome::Garbled, None);
         }
-        if answers.completed >= commit {
-            return (CommitOutcome::Committed, read_next(state, next, answers, 1));
+        if results.completed >= commit {
+            return (CommitOutcome::Committed, read_next(state, next, results, 1));
         }
-        let failed = answers.completed + 1;
-        let outcome = match answers.error {
+        let failed = results.completed + 1;
+        let outcome = match results.error {
             None => CommitOutcome::Garbled,
             Some(error) if failed <= fence => fence_failed(statements, error),
             Some(error) if failed < commit => bookkeeping_failed(error),
@@ -88,11 +91,11 @@ impl Committing for Postgres {
         run::<Self>(conn, FORBID_COMMIT).await
     }
 
-    async fn fence_rehearsal(
+    async fn fence_dry_run(
         conn: &mut PgConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
         if let Some(depth) = uneven_depth::<Self>(conn) {
             return Err(CommitOutcome::Uneven(depth));
@@ -168,7 +171,7 @@ impl Committing for Postgres {
     }
 }
 
-fn push_fence(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) -> usize {
+fn push_fence(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>, ctids: &str) -> usize {
     // The handler's role may not see the claims.
     pipeline.push(&pipeline.statements.restore_role);
     match done.keys {
@@ -177,7 +180,7 @@ fn push_fence(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) -> usiz
     }
 }
 
-fn push_done(pipeline: &mut Pipeline<'_>, done: &Done<'_>) {
+fn push_done(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     if !done.leases.is_empty() {
         let rows = plain_array(done.leases.iter().map(|lease| lease.row));
         let tokens = plain_array(done.leases.iter());
@@ -185,7 +188,7 @@ fn push_done(pipeline: &mut Pipeline<'_>, done: &Done<'_>) {
     }
 }
 
-fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &Done<'_>, ctids: &str) {
+fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>, ctids: &str) {
     let has_old_snapshot = done.isolation != Isolation::ReadCommitted;
     if !has_old_snapshot && !done.have_failures {
         return;

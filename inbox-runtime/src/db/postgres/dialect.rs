@@ -15,7 +15,7 @@ templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
         claim, claim_many, history, history_many, leased_history, leased_history_many, existing,
-        fence, fence_many, answer, committed_mark, touch_attempts, forget_attempts, store, lease, done,
+        fence, fence_many, response, committed_mark, touch_attempts, forget_attempts, store, lease, done,
     }
 }
 

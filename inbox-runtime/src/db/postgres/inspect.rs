@@ -11,16 +11,16 @@ use super::literals::text;
 use super::pooler;
 use crate::db::dialect::{TableNames, list};
 use crate::db::driver::run;
-use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::sql::{SharedSql, SqlFiles};
 
 pub(super) async fn inspect(
     conn: &mut PgConnection,
     tables: &Tables,
-    requisites: &Requisites,
+    options: &InspectOptions,
 ) -> sqlx::Result<Inspection<Postgres>> {
-    pooler::check(conn, requisites.behind_pooler).await?;
+    pooler::check(conn, options.behind_pooler).await?;
     // One transaction, because behind a pooler what the driver prepares is gone after it.
     let mut tx = conn.begin().await?;
     let schema = resolve_schema(&mut tx, tables).await?;
@@ -32,8 +32,8 @@ pub(super) async fn inspect(
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
     tx.rollback().await?;
 
-    settings.check(requisites, &mut findings);
-    if requisites.behind_pooler {
+    settings.check(options, &mut findings);
+    if options.behind_pooler {
         findings.extend(pooler::cache_finding(conn));
     }
     let worker_settings: &[_] = if probe.is_ok() {
@@ -63,10 +63,10 @@ pub(super) async fn inspect(
             synchronous_commit: settings.synchronous_commit,
             lock_timeout: settings.lock_timeout,
             idle_limit: settings.idle_limit,
-            behind_pooler: requisites.behind_pooler,
+            behind_pooler: options.behind_pooler,
         },
-        largest_payload: (
-            (1 << 29) - BESIDE_PAYLOAD,
+        max_payload: (
+            (1 << 29) - STATEMENT_OVERHEAD,
             "the largest value that can be read as text",
         ),
     })
@@ -137,7 +137,7 @@ impl Settings {
         }
     }
 
-    fn check(&self, requisites: &Requisites, findings: &mut Vec<Finding>) {
+    fn check(&self, options: &InspectOptions, findings: &mut Vec<Finding>) {
         if self.version < 130_000 {
             findings.push(Finding::problem(format!(
                 "the server's version is {}: PostgreSQL 13 or later is needed",
@@ -180,15 +180,12 @@ impl Settings {
                 self.prepared_transactions
             )));
         }
-        if let Some(limit) = self
-            .idle_limit
-            .filter(|limit| *limit < requisites.max_handler)
-        {
+        if let Some(limit) = self.idle_limit.filter(|limit| *limit < options.max_handler) {
             findings.push(Finding::warning(format!(
                 "idle_in_transaction_session_timeout = {} ms is shorter than the longest handler timeout of {} ms: \
                  a handler that waits for something else than the database is cut off earlier",
                 limit.as_millis(),
-                requisites.max_handler.as_millis()
+                options.max_handler.as_millis()
             )));
         }
     }

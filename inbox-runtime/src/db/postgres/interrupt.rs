@@ -4,7 +4,7 @@ use sqlx::{ConnectOptions as _, Connection as _, PgPool, Postgres};
 
 use super::literals::text;
 use crate::db::driver::run;
-use crate::db::session::INTERRUPT_LIMIT;
+use crate::db::session::INTERRUPT_TIMEOUT;
 
 /// How to find a transaction. The process would not do: behind a pooler it goes on to serve others.
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ pub(super) struct Interrupt {
 impl Interrupt {
     /// If this fails, the statement runs to its end.
     pub(super) async fn run(self) {
-        let _ = sqlx_core::rt::timeout(INTERRUPT_LIMIT, self.terminate()).await;
+        let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, self.terminate()).await;
     }
 
     async fn terminate(self) -> sqlx::Result<()> {

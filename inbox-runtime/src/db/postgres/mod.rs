@@ -32,7 +32,7 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{Inspection, Requisites};
+use crate::db::inspect::{InspectOptions, Inspection};
 use crate::db::migrate::MigrationError;
 
 impl InboxDatabase for Postgres {}
@@ -55,9 +55,9 @@ impl Storage for Postgres {
     async fn inspect(
         conn: &mut PgConnection,
         tables: &Tables,
-        requisites: &Requisites,
+        options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
-        inspect::inspect(conn, tables, requisites).await
+        inspect::inspect(conn, tables, options).await
     }
 
     async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {

@@ -8,7 +8,7 @@ use sqlx::{PgConnection, Postgres, Row as _};
 use super::dialect::{Setting, Statements};
 use super::interrupt::Interrupt;
 use super::prepared::Prepared;
-use crate::db::driver::{Answers, Row, garbled};
+use crate::db::driver::{QueryResults, Row, garbled};
 
 /// What is known of a session.
 #[derive(Debug)]
@@ -129,25 +129,25 @@ impl<'s> Pipeline<'s> {
     }
 
     /// Sends the text, for a caller to whom it matters which statement failed.
-    pub(super) async fn send(self, conn: &mut PgConnection) -> Answers<Postgres> {
-        let answers = Answers::to(conn, self.text).await;
+    pub(super) async fn send(self, conn: &mut PgConnection) -> QueryResults<Postgres> {
+        let results = QueryResults::to(conn, self.text).await;
         for (position, statement) in self.preparing {
             // A rollback does not undo a PREPARE.
-            if position <= answers.completed {
+            if position <= results.completed {
                 self.state.prepared.push(statement);
             }
         }
-        answers
+        results
     }
 
     /// Sends the text; fails unless exactly its statements complete.
     pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<Vec<Row<Postgres>>> {
         let length = self.length;
-        let answers = self.send(conn).await;
-        if answers.error.is_none() && answers.completed != length {
+        let results = self.send(conn).await;
+        if results.error.is_none() && results.completed != length {
             return Err(garbled());
         }
-        answers.into_rows()
+        results.into_rows()
     }
 }
 

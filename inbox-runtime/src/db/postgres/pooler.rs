@@ -2,8 +2,8 @@
 
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
-use crate::db::checkout::ClosedUnlessDone;
 use crate::db::driver::{one_row, run};
+use crate::db::guard::ConnectionGuard;
 use crate::db::inspect::Finding;
 
 /// How many transactions may pass before one gets a session that was seen before.
@@ -60,7 +60,7 @@ pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
     }
     let mut one = pool.acquire().await?;
     // The application may have all the others.
-    let Ok(mut other) = pool.acquire().await.map(ClosedUnlessDone::new) else {
+    let Ok(mut other) = pool.acquire().await.map(ConnectionGuard::new) else {
         return Ok(false);
     };
     let own = session_of(&mut one).await?;

@@ -17,7 +17,7 @@ pub(super) enum Prepared {
     FenceMany,
     Lease,
     Done,
-    Answer,
+    Response,
 }
 
 impl Prepared {
@@ -34,7 +34,7 @@ impl Prepared {
             Self::FenceMany => "inbox_fence_many",
             Self::Lease => "inbox_lease",
             Self::Done => "inbox_done",
-            Self::Answer => "inbox_answer",
+            Self::Response => "inbox_response",
         }
     }
 
@@ -52,7 +52,7 @@ impl Prepared {
             Self::FenceMany => &sql.fence_many,
             Self::Lease => &sql.lease,
             Self::Done => &sql.done,
-            Self::Answer => &sql.answer,
+            Self::Response => &sql.response,
         }
     }
 }

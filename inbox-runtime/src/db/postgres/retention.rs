@@ -6,11 +6,11 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 use super::dialect::{Statements, milliseconds};
 use crate::db::driver::{Query, one_row};
 use crate::db::retention::{
-    LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, STATEMENT_LIMIT, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_needed,
 };
 use crate::db::time::microseconds;
 
-impl Retention for Postgres {
+impl Purging for Postgres {
     async fn purge(
         conn: &mut PgConnection,
         statements: &Statements,
@@ -66,8 +66,8 @@ fn begin() -> String {
          SET LOCAL idle_in_transaction_session_timeout = {limit}; \
          SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; \
          SET LOCAL synchronous_commit = off; SET LOCAL datestyle = 'ISO'",
-        wait = milliseconds(LOCK_WAIT),
-        limit = milliseconds(STATEMENT_LIMIT),
+        wait = milliseconds(LOCK_TIMEOUT),
+        limit = milliseconds(STATEMENT_TIMEOUT),
     )
 }
 

@@ -10,12 +10,12 @@ use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
 use crate::db::claim::storable;
-use crate::db::driver::{Answers, Query, run};
+use crate::db::driver::{Query, QueryResults, run};
 use crate::db::stored::lease::{Leasing, Nonce};
-use crate::db::stored::notify::{Heard, Notifying};
-use crate::db::stored::order::{Advancing, first_in_line};
+use crate::db::stored::notify::{Notification, Notifying};
+use crate::db::stored::order::{Advancing, select_head};
 use crate::db::stored::receipt::Storing;
-use crate::db::stored::{Aggregate, LeaseTerms, LeasedMessage, Received, StoredRows};
+use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredKey, StoredRows};
 
 /// They stay until another kind of transaction begins, so that the next lease is one statement.
 const LEASE_SETTINGS: &[Setting] = &[
@@ -43,8 +43,8 @@ impl Storing for Postgres {
         Query::new(statements.shared_sql.find_copies.fill(&[("ids", &ids)])).id(consumer)
     }
 
-    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
-        fn column<'a, T>(new: &[Received<'a>], value: impl Fn(&Received<'a>) -> T) -> Vec<T> {
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
+        fn column<'a, T>(new: &[NewMessage<'a>], value: impl Fn(&NewMessage<'a>) -> T) -> Vec<T> {
             new.iter().map(value).collect()
         }
         let insert = sqlx::query(AssertSqlSafe(rows.statements.sql.store.text()))
@@ -56,8 +56,8 @@ impl Storing for Postgres {
             .bind(column(new, |one| {
                 one.message.envelope.type_name().map(storable)
             }))
-            .bind(column(new, |one| one.aggregate.map(Aggregate::as_str)))
-            .bind(column(new, Received::due));
+            .bind(column(new, |one| one.ordering_key.map(StoredKey::as_str)))
+            .bind(column(new, NewMessage::due));
         Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
     }
 }
@@ -70,7 +70,7 @@ impl Leasing for Postgres {
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
-        let (most, duration) = (terms.most, terms.duration.as_micros());
+        let (limit, duration) = (terms.limit, terms.duration.as_micros());
         let mut pipeline = between_transactions(conn, statements, state)?;
         let is_first = !pipeline.state.is_set_for_leases;
         if is_first {
@@ -79,7 +79,7 @@ impl Leasing for Postgres {
         }
         pipeline.execute(
             Prepared::Lease,
-            format_args!("{consumer},{most},{worker},'{nonce}',{duration}"),
+            format_args!("{consumer},{limit},{worker},'{nonce}',{duration}"),
         );
         pipeline.extend(is_first.then_some("COMMIT"));
         let rows = pipeline.run(conn).await?;
@@ -99,9 +99,11 @@ impl Advancing for Postgres {
         let select = format!(
             "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = 'waiting'",
             keys = texts(keys.iter().copied().map(Some)),
-            first = first_in_line(rows.table, &text(consumer).to_string(), "asked.key"),
+            first = select_head(rows.table, &text(consumer).to_string(), "asked.key"),
         );
-        let heads = Answers::<Self>::to(rows.conn, select).await.into_rows()?;
+        let heads = QueryResults::<Self>::to(rows.conn, select)
+            .await
+            .into_rows()?;
         heads.iter().map(|head| head.integer(0)).collect()
     }
 }
@@ -117,7 +119,7 @@ impl Notifying for Postgres {
     async fn listen(
         pool: &PgPool,
         statements: &Statements,
-        mut heard: impl FnMut(Heard<'_>) + Send,
+        mut on_notification: impl FnMut(Notification<'_>) + Send,
     ) -> sqlx::Result<()> {
         let own = PgPoolOptions::new().connect_lazy_with((*pool.connect_options()).clone());
         let mut listener = PgListener::connect_with(&own).await?;
@@ -126,11 +128,11 @@ impl Notifying for Postgres {
         // Without its schema, which an application's transaction does not know.
         let outbox = channel(statements.tables.plain.outbox_name());
         listener.listen_all([&*stored, &*outbox]).await?;
-        heard(Heard::Listening);
+        on_notification(Notification::Listening);
         while let Some(notification) = listener.try_recv().await? {
-            heard(match notification.channel() == stored {
-                true => Heard::Stored(notification.payload()),
-                false => Heard::Published,
+            on_notification(match notification.channel() == stored {
+                true => Notification::Stored(notification.payload()),
+                false => Notification::Published,
             });
         }
         Ok(())

@@ -2,8 +2,8 @@
 
 use inbox_core::Tables;
 
-use super::found::{Catalog, Column, Index, Table, Unfit, bare};
-use super::needed::{Content, Filled, Needed, needed};
+use super::actual::{Catalog, Column, Index, Table, Unsupported, bare};
+use super::expected::{Content, ExpectedTable, Filled, expected_tables};
 use crate::db::inspect::Finding;
 
 const RUN_MIGRATIONS: &str = "run `inbox_runtime::migrate(&pool)` or add `.migrate_on_start()`";
@@ -14,21 +14,21 @@ pub(crate) async fn check_tables<Db: Catalog>(
     schema: &str,
 ) -> sqlx::Result<Vec<Finding>> {
     let (mut findings, mut missing) = (Vec::new(), Vec::new());
-    for needed in needed(tables, Db::CLAIMS_HAVE_NONCE) {
-        let sentence = |end: String| format!("the table {:?} {end}", needed.name);
-        let problems = match Db::describe(conn, schema, needed.name).await? {
+    for expected in expected_tables(tables, Db::CLAIMS_HAVE_NONCE) {
+        let sentence = |end: String| format!("the table {:?} {end}", expected.name);
+        let problems = match Db::describe(conn, schema, expected.name).await? {
             None => {
-                missing.push(format!("{:?}", needed.name));
+                missing.push(format!("{:?}", expected.name));
                 continue;
             }
-            Some(Err(Unfit(why))) => vec![why],
+            Some(Err(Unsupported(why))) => vec![why],
             Some(Ok(table)) => {
                 findings.extend(
-                    slow_purge(&needed, &table)
+                    slow_purge(&expected, &table)
                         .map(sentence)
                         .map(Finding::warning),
                 );
-                problems::<Db>(&needed, &table)
+                problems::<Db>(&expected, &table)
             }
         };
         findings.extend(problems.into_iter().map(sentence).map(Finding::problem));
@@ -47,12 +47,12 @@ pub(crate) async fn check_tables<Db: Catalog>(
     Ok(findings)
 }
 
-fn problems<Db: Catalog>(needed: &Needed<'_>, table: &Table) -> Vec<String> {
+fn problems<Db: Catalog>(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
     let mut problems = table.flaws.clone();
-    let mut missing: Vec<_> = needed.columns.iter().map(|(name, ..)| *name).collect();
+    let mut missing: Vec<_> = expected.columns.iter().map(|(name, ..)| *name).collect();
     for column in &table.columns {
         missing.retain(|name| *name != column.name);
-        let problem = match needed
+        let problem = match expected
             .columns
             .iter()
             .find(|(name, ..)| *name == column.name)
@@ -71,13 +71,13 @@ fn problems<Db: Catalog>(needed: &Needed<'_>, table: &Table) -> Vec<String> {
         ));
     }
     // A key that is missing with its column is not a second problem.
-    if !needed
+    if !expected
         .keys
         .concat()
         .iter()
         .any(|part| missing.contains(part))
     {
-        problems.extend(wrong_keys(needed, table));
+        problems.extend(wrong_keys(expected, table));
     }
     if table.cascades {
         problems.push(
@@ -86,7 +86,7 @@ fn problems<Db: Catalog>(needed: &Needed<'_>, table: &Table) -> Vec<String> {
         );
     }
     let mut denied = table.denied.clone();
-    denied.retain(|privilege| needed.privileges.contains(&privilege.as_str()));
+    denied.retain(|privilege| expected.privileges.contains(&privilege.as_str()));
     if !denied.is_empty() {
         problems.push(format!(
             "refuses statements of the pool's user; grant {} on it",
@@ -154,14 +154,14 @@ fn never_filled(column: &Column) -> Option<String> {
 }
 
 /// Rows must conflict if they are the same by a key of ours, and only then.
-fn wrong_keys(needed: &Needed<'_>, table: &Table) -> Vec<String> {
+fn wrong_keys(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
     let mut found: Vec<_> = table
         .indexes
         .iter()
         .filter(|index| index.is_unique)
         .collect();
     let mut problems = Vec::new();
-    for key in needed.keys {
+    for key in expected.keys {
         let is_it = |index: &&Index| {
             index.has_all(key)
                 && index.parts.len() == key.len()
@@ -182,7 +182,7 @@ fn wrong_keys(needed: &Needed<'_>, table: &Table) -> Vec<String> {
         ));
     }
     for index in found {
-        let is_implied = needed.keys.iter().any(|key| index.has_all(key))
+        let is_implied = expected.keys.iter().any(|key| index.has_all(key))
             || table
                 .columns
                 .iter()
@@ -207,8 +207,8 @@ fn described(index: &Index) -> String {
     )
 }
 
-fn slow_purge(needed: &Needed<'_>, table: &Table) -> Option<String> {
-    let time = needed.expires_by?;
+fn slow_purge(expected: &ExpectedTable<'_>, table: &Table) -> Option<String> {
+    let time = expected.expires_by?;
     let serves =
         |index: &Index| index.gap.is_none() && index.parts.first().is_some_and(|part| part == time);
     (!table.indexes.iter().any(serves)).then(|| {

@@ -1,9 +1,9 @@
 //! Compares the tables as they are with what the promise needs of them, whoever made them.
 
+mod actual;
 mod compare;
-mod found;
-mod needed;
+mod expected;
 
+pub(super) use actual::{Catalog, Column, Index, Table, Unsupported};
 pub(super) use compare::check_tables;
-pub(super) use found::{Catalog, Column, Index, Table, Unfit};
-pub(super) use needed::Content;
+pub(super) use expected::Content;

@@ -7,7 +7,9 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::State;
-use crate::db::claim::{Claim, ClaimKey, Claimed, Claiming, Claims, Existing, read_history};
+use crate::db::claim::{
+    Claim, ClaimKey, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
+};
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
 use crate::db::sql::Template;
@@ -18,7 +20,7 @@ impl Claiming for Sqlite {
         statements: &Statements,
         state: &mut State,
         claims: &Claims<'_>,
-    ) -> sqlx::Result<Vec<Claimed>> {
+    ) -> sqlx::Result<Vec<ClaimOutcome>> {
         Self::begin(conn, statements, state, claims.begin).await?;
         let known_version = state.schema_version;
         let mut won = HashMap::with_capacity(claims.claims.len());
@@ -32,12 +34,12 @@ impl Claiming for Sqlite {
         if state.schema_version != known_version {
             conn.clear_cached_statements().await?;
         }
-        let answers = claims
+        let results = claims
             .claims
             .iter()
             .map(|claim| won.remove(claim.key.message_id));
-        Ok(answers
-            .map(|won| won.unwrap_or(Claimed::Duplicate))
+        Ok(results
+            .map(|won| won.unwrap_or(ClaimOutcome::Duplicate))
             .collect())
     }
 
@@ -46,16 +48,16 @@ impl Claiming for Sqlite {
         statements: &Statements,
         _state: &mut State,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<Existing>> {
+    ) -> sqlx::Result<Vec<ExistingClaim>> {
         let mut found = HashMap::with_capacity(keys.len());
         for row in select(conn, &statements.sql.existing, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
             let age = Duration::from_micros(row.integer(2)?);
-            found.insert(row.text(0)?, Existing::Claim { payload_hash, age });
+            found.insert(row.text(0)?, ExistingClaim::Claim { payload_hash, age });
         }
-        let answers = keys.iter().map(|key| found.remove(key.message_id));
-        Ok(answers
-            .map(|found| found.unwrap_or(Existing::Absent))
+        let results = keys.iter().map(|key| found.remove(key.message_id));
+        Ok(results
+            .map(|found| found.unwrap_or(ExistingClaim::Absent))
             .collect())
     }
 

@@ -8,18 +8,18 @@ use super::dialect::Statements;
 use super::errors::{ERROR, READONLY, is_from_commit_hook, is_known_rollback, result_code};
 use super::session::{FENCE, State};
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, Committing, Done};
+use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::session::Sessions as _;
-use crate::db::stored::{Ending, StoredRows};
-use crate::db::{answer, attempts};
+use crate::db::stored::{FinalStatus, StoredRows};
+use crate::db::{attempts, response};
 
 impl Committing for Sqlite {
     async fn fence_and_commit(
         conn: &mut SqliteConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         state.sent_commit = false;
@@ -27,14 +27,14 @@ impl Committing for Sqlite {
             return (outcome, None);
         }
         match StoredRows::<Self>::new(conn, statements)
-            .end(done.leases, Ending::Done)
+            .end(done.leases, FinalStatus::Done)
             .await
         {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (bookkeeping_failed(error), None),
         }
-        if let Err(error) = answer::remember::<Self>(conn, statements, done).await {
+        if let Err(error) = response::store::<Self>(conn, statements, done).await {
             return (bookkeeping_failed(error), None);
         }
         for key in done.keys_with_failures() {
@@ -55,11 +55,11 @@ impl Committing for Sqlite {
         (outcome, None)
     }
 
-    async fn fence_rehearsal(
+    async fn fence_dry_run(
         conn: &mut SqliteConnection,
         statements: &Statements,
         state: &mut State,
-        done: &Done<'_>,
+        done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
         fence(conn, statements, done.keys).await?;
         // Only a COMMIT checks deferred foreign keys. If they hold, the commit hook turns it into a rollback.

@@ -61,7 +61,7 @@ impl Dialect for Sqlite {
         )
     }
 
-    fn has_come(column: &str, moment: &str) -> String {
+    fn is_reached(column: &str, moment: &str) -> String {
         // What is no time is not waited for.
         format!(
             "{column} <= {moment} AND (julianday({column}, 'auto') > julianday({moment})) IS NOT TRUE"

@@ -5,7 +5,7 @@ use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::{SQL_FILES, SqliteSql, Statements};
 use crate::db::dialect::TableNames;
-use crate::db::inspect::{BESIDE_PAYLOAD, Finding, Inspection, Requisites};
+use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
 
@@ -14,7 +14,7 @@ const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 pub(super) async fn inspect(
     conn: &mut SqliteConnection,
     tables: &Tables,
-    requisites: &Requisites,
+    options: &InspectOptions,
 ) -> sqlx::Result<Inspection<Sqlite>> {
     let mut findings = Vec::new();
     if let Some(schema) = tables.schema_name() {
@@ -22,7 +22,7 @@ pub(super) async fn inspect(
             "SQLite has no schemas: remove `.schema({schema:?})`"
         )));
     }
-    if requisites.behind_pooler {
+    if options.behind_pooler {
         findings.push(Finding::problem(
             "SQLite has no poolers: remove `.behind_transaction_pooler()`",
         ));
@@ -50,9 +50,9 @@ pub(super) async fn inspect(
             shared_sql: SharedSql::load(&files)?,
             rowwise_sql: RowwiseSql::load(&files)?,
             tables: names,
-            claim_timeout: requisites.claim_timeout,
+            claim_timeout: options.claim_timeout,
         },
-        largest_payload: (SQLITE_MAX_LENGTH - BESIDE_PAYLOAD, "the largest row"),
+        max_payload: (SQLITE_MAX_LENGTH - STATEMENT_OVERHEAD, "the largest row"),
     })
 }
 

@@ -16,7 +16,7 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{Sqlite, SqliteConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{Inspection, Requisites};
+use crate::db::inspect::{InspectOptions, Inspection};
 use crate::db::migrate::MigrationError;
 
 impl InboxDatabase for Sqlite {}
@@ -35,9 +35,9 @@ impl Storage for Sqlite {
     async fn inspect(
         conn: &mut SqliteConnection,
         tables: &Tables,
-        requisites: &Requisites,
+        options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
-        inspect::inspect(conn, tables, requisites).await
+        inspect::inspect(conn, tables, options).await
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

@@ -7,17 +7,17 @@ use super::session::replace_busy_timeout;
 use crate::db::dialect::TableNames;
 use crate::db::driver::Query;
 use crate::db::retention::{
-    Expiring, LOCK_WAIT, PurgeBatch, PurgePosition, Purged, Retention, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, is_needed,
 };
 use crate::db::time::microseconds;
 
-impl Retention for Sqlite {
+impl Purging for Sqlite {
     async fn purge(
         conn: &mut SqliteConnection,
         statements: &Statements,
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
-        let busy_timeout = replace_busy_timeout(conn, LOCK_WAIT).await?;
+        let busy_timeout = replace_busy_timeout(conn, LOCK_TIMEOUT).await?;
         let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
         let cutoff =
             Query::<Self>::new("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', $1 / 1e6, 'unixepoch')");
@@ -43,7 +43,7 @@ impl Retention for Sqlite {
     }
 }
 
-fn examine_and_delete(tables: &TableNames, rows: Expiring) -> [String; 2] {
+fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
     let (table, time) = rows.table_and_time(tables);
     let key = rows.key().join(", ");
     // A time written by hand may sort before the cutoff and mean a later one, or none at all.
@@ -88,16 +88,16 @@ mod tests {
         let tables = TableNames::new::<Sqlite>(&tables, "main");
         for (rows, index) in [
             (
-                Expiring::Claims,
+                PurgeTarget::Claims,
                 "inbox_processed_messages_received_at (received_at>? AND received_at<?)",
             ),
             (
-                Expiring::Attempts,
+                PurgeTarget::Attempts,
                 "inbox_attempts_last_failed_at (last_failed_at>? AND last_failed_at<?)",
             ),
-            (Expiring::Stored, "(done_at>? AND done_at<?)"),
-            (Expiring::Sent, "(sent_at>? AND sent_at<?)"),
-            (Expiring::Steps, "(written_at>? AND written_at<?)"),
+            (PurgeTarget::Stored, "(done_at>? AND done_at<?)"),
+            (PurgeTarget::Sent, "(sent_at>? AND sent_at<?)"),
+            (PurgeTarget::Steps, "(written_at>? AND written_at<?)"),
         ] {
             for statement in &examine_and_delete(&tables, rows) {
                 let plan = plan(&mut conn, statement).await;

@@ -52,9 +52,9 @@ impl State {
     /// Lets `work` commit. If this future is dropped, so is the session.
     async fn allowing_commits<T>(&self, work: impl Future<Output = T>) -> T {
         self.may_commit.store(true, Ordering::Release);
-        let answer = work.await;
+        let response = work.await;
         self.may_commit.store(false, Ordering::Release);
-        answer
+        response
     }
 }
 

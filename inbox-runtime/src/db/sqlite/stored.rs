@@ -8,10 +8,10 @@ use crate::db::stored::lease::{Leasing, lease_rowwise};
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::Advancing;
 use crate::db::stored::receipt::{Storing, insert_rowwise};
-use crate::db::stored::{LeaseTerms, LeasedMessage, Received, StoredRows};
+use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for Sqlite {
-    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[Received<'_>]) -> sqlx::Result<u64> {
+    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
         insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
     }
 }

@@ -75,7 +75,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         self.lock_order(&blocked.consumer).await?;
         let head = format!("id = {} AND status = 'stopped'", blocked.head);
         let is_skipped = self.update("status = 'dead'", &head).await? > 0;
-        self.line_up(&blocked.consumer, &[&blocked.ordering_key])
+        self.reorder(&blocked.consumer, &[&blocked.ordering_key])
             .await?;
         Ok(is_skipped)
     }
@@ -93,7 +93,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             message_id: &made_up,
         });
         // Asked first, because MySQL counts a row that an insert leaves alone as affected.
-        let out_of_line = match self.lock_row(key).await? {
+        let dequeued = match self.lock_row(key).await? {
             None => None,
             Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
                 row.ordering_key.map(|key| (row.id, key))
@@ -107,10 +107,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         );
         let insert = key.query::<Db>(insert::<Db>(self.statements, &values));
         let is_queued = insert.integer(entry.id).execute(self.conn).await? > 0;
-        if let Some((id, ordering_key)) = out_of_line {
+        if let Some((id, ordering_key)) = dequeued {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;
-            self.line_up(key.consumer, &[&ordering_key]).await?;
+            self.reorder(key.consumer, &[&ordering_key]).await?;
         }
         Ok(is_queued)
     }
@@ -123,7 +123,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         {
             let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
             delete.integer(row.id).execute(self.conn).await?;
-            self.line_up(key.consumer, row.ordering_key.as_deref().as_slice())
+            self.reorder(key.consumer, row.ordering_key.as_deref().as_slice())
                 .await?;
         }
         Ok(())

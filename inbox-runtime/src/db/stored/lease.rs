@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use inbox_core::{Envelope, InvalidDocument};
 
-use super::order::Aggregate;
-use super::rows::{AT_ONCE, StoredRows};
+use super::order::StoredKey;
+use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::{Query, Row, run};
 use crate::db::lock::lock;
@@ -33,7 +33,7 @@ pub(crate) struct LeaseTerms<'a> {
     /// After what time the lease runs out.
     pub(crate) duration: Duration,
     /// How many at most.
-    pub(crate) most: usize,
+    pub(crate) limit: usize,
 }
 
 /// A lease of one message. Displays as its token, which no other lease of any row has.
@@ -68,7 +68,7 @@ impl fmt::Display for Nonce {
 
 /// How a stored message ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum FinalStatus {
     /// It was processed.
     Done,
     /// It is a dead letter.
@@ -90,7 +90,7 @@ pub(crate) struct LeasedMessage {
     /// Its payload as stored.
     pub(crate) payload: Bytes,
     /// The aggregate whose head it is.
-    pub(crate) aggregate: Option<Aggregate>,
+    pub(crate) ordering_key: Option<StoredKey>,
     /// The time since it was stored on receipt; `None` if it was parked after a failure.
     pub(crate) age: Option<Duration>,
     /// How many earlier leases ran out. Under each an attempt may have begun.
@@ -122,7 +122,7 @@ impl LeasedMessage {
             message_id: row.text(1)?,
             source: row.text(2)?,
             envelope: Envelope::from_document(&row.text(3)?, payload.clone()),
-            aggregate: row.optional_text(4)?.as_deref().map(Aggregate::new),
+            ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),
             payload,
             age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
@@ -166,7 +166,7 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
     let select = Query::<Db>::new(sql.select_due.text());
     let rows = select
         .id(terms.consumer)
-        .integer(terms.most)
+        .integer(terms.limit)
         .all(conn)
         .await?;
     let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
@@ -187,7 +187,7 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
 
 /// The condition that a pending row may be leased, and that the lease of a leased one has run out.
 pub(super) fn is_due<Db: Dialect>() -> String {
-    Db::has_come("next_attempt_at", Db::CURRENT_TIME)
+    Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
 }
 
 /// The condition for the rows that still have these leases.
@@ -209,11 +209,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Ends stored messages.
-    pub(crate) async fn end(&mut self, leases: &[Lease], ending: Ending) -> sqlx::Result<bool> {
-        let (status, unblocks, is_done) = match ending {
-            Ending::Done => ("done", "true", "true"),
-            Ending::Dead => ("dead", "true", "false"),
-            Ending::Stopped => ("stopped", "false", "false"),
+    pub(crate) async fn end(
+        &mut self,
+        leases: &[Lease],
+        final_status: FinalStatus,
+    ) -> sqlx::Result<bool> {
+        let (status, unblocks, is_done) = match final_status {
+            FinalStatus::Done => ("done", "true", "true"),
+            FinalStatus::Dead => ("dead", "true", "false"),
+            FinalStatus::Stopped => ("stopped", "false", "false"),
         };
         let template = &Db::sql(self.statements).end_lease;
         let updates = Vec::from_iter(leases.iter().map(|lease| {
@@ -305,7 +309,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
         }
         let stale = format!(
-            "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {AT_ONCE} {}",
+            "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
             is_due::<Db>(),
             Db::SKIP_LOCKED,
         );

@@ -19,11 +19,11 @@ mod scan;
 mod waiting;
 
 pub use dead::BlockedKey;
-pub(crate) use lease::{Ending, Lease, LeaseTerms, LeasedMessage};
-pub(crate) use notify::Heard;
-pub(crate) use order::{Aggregate, Turn};
+pub(crate) use lease::{FinalStatus, Lease, LeaseTerms, LeasedMessage};
+pub(crate) use notify::Notification;
+pub(crate) use order::{FinishedHead, StoredKey};
 pub(crate) use park::WaitingMessage;
-pub(crate) use receipt::{Known, Received};
+pub(crate) use receipt::{NewMessage, StoredCopy};
 pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;

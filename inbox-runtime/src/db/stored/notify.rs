@@ -9,7 +9,7 @@ use crate::db::dialect::Dialect;
 
 /// What a listener learns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Heard<'a> {
+pub(crate) enum Notification<'a> {
     /// It listens from now on.
     Listening,
     /// Messages were stored for this consumer.
@@ -35,7 +35,7 @@ pub(crate) trait Notifying: Dialect {
     fn listen(
         _pool: &Pool<Self>,
         _statements: &Self::Statements,
-        _heard: impl FnMut(Heard<'_>) + Send,
+        _on_notification: impl FnMut(Notification<'_>) + Send,
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         pending()
     }

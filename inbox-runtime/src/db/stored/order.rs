@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use inbox_core::__private::storable_key;
 
-use super::rows::{AT_ONCE, StoredRows};
+use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::Query;
 use crate::db::lock::lock;
@@ -21,9 +21,9 @@ const IS_OVER: &str = "status IN ('done', 'dead')";
 
 /// An ordering key as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Aggregate(String);
+pub(crate) struct StoredKey(String);
 
-impl Aggregate {
+impl StoredKey {
     /// The key itself, or `sha256:` and its hash if it has more than 255 bytes or a NUL.
     pub(crate) fn new(key: &str) -> Self {
         Self(storable_key(key).into_owned())
@@ -37,11 +37,11 @@ impl Aggregate {
 
 /// A head that has ended, and whose turn is to be passed on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct FinishedHead {
     /// Its row.
     pub(crate) row: i64,
     /// Its aggregate.
-    pub(crate) aggregate: Aggregate,
+    pub(crate) ordering_key: StoredKey,
 }
 
 /// How a database finds the next heads.
@@ -55,7 +55,7 @@ pub(crate) trait Advancing: Dialect {
         async move {
             let mut heads = Vec::new();
             for key in keys {
-                let select = Query::<Self>::new(first_in_line(rows.table, "$1", "$2"));
+                let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
                 if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
                     && first.text(1)? == "waiting"
                 {
@@ -69,7 +69,7 @@ pub(crate) trait Advancing: Dialect {
 
 /// Selects id and status of an aggregate's head, or else of its oldest waiting row. That is one step into the index,
 /// because the words sort so: dead, done; pending, processing, stopped; waiting.
-pub(in crate::db) fn first_in_line(table: &str, consumer: &str, key: &str) -> String {
+pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
     format!(
         "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
          AND status >= 'pending' ORDER BY status, id LIMIT 1"
@@ -102,9 +102,9 @@ impl<Db: Advancing> StoredRows<'_, Db> {
 
     /// [`advance`](Self::advance) for an operator's act. It may have brought back older rows, so a head that has not
     /// begun steps back in line. And it waits for rows that are locked, because it leaves no reminder.
-    pub(super) async fn line_up(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
+    pub(super) async fn reorder(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
         for key in BTreeSet::from_iter(keys) {
-            let first = Query::<Db>::new(first_in_line(self.table, "$1", "$2")).uncached();
+            let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
             if let Some(first) = first.id(consumer).id(*key).optional(self.conn).await?
                 && first.text(1)? == "pending"
             {
@@ -121,13 +121,20 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Advances the aggregates of heads that have ended, and removes their reminders.
-    pub(crate) async fn pass_on(&mut self, consumer: &str, turns: &[Turn]) -> sqlx::Result<()> {
+    pub(crate) async fn advance_finished(
+        &mut self,
+        consumer: &str,
+        heads: &[FinishedHead],
+    ) -> sqlx::Result<()> {
         let now = Db::CURRENT_TIME;
         let ended = format!(
             "{} AND {IS_OVER}",
-            has_id(turns.iter().map(|turn| turn.row))
+            has_id(heads.iter().map(|head| head.row))
         );
-        let keys: Vec<_> = turns.iter().map(|turn| turn.aggregate.as_str()).collect();
+        let keys: Vec<_> = heads
+            .iter()
+            .map(|head| head.ordering_key.as_str())
+            .collect();
         self.lock_order(consumer).await?;
         // First, so that a head that ends between the two statements keeps its reminder.
         let passed =
@@ -141,17 +148,17 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Turns that nobody has passed on yet, each with its consumer; a thousand at most.
-    pub(crate) async fn forgotten_turns(&mut self) -> sqlx::Result<Vec<(String, Turn)>> {
+    pub(crate) async fn finished_heads(&mut self) -> sqlx::Result<Vec<(String, FinishedHead)>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \
-             ORDER BY claimed_at LIMIT {AT_ONCE}",
+             ORDER BY claimed_at LIMIT {BATCH_SIZE}",
             self.table
         ));
-        let mut turns = Vec::new();
+        let mut heads = Vec::new();
         for found in select.uncached().all(self.conn).await? {
-            let (row, aggregate) = (found.integer(1)?, Aggregate(found.text(2)?));
-            turns.push((found.text(0)?, Turn { row, aggregate }));
+            let (row, ordering_key) = (found.integer(1)?, StoredKey(found.text(2)?));
+            heads.push((found.text(0)?, FinishedHead { row, ordering_key }));
         }
-        Ok(turns)
+        Ok(heads)
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::ConsumerName;
 
 use super::lease::is_due;
-use super::rows::{AT_ONCE, StoredRows};
+use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::dialect::{Dialect, has_id, list};
 use crate::db::driver::one_row;
 use crate::db::time::moment;
@@ -109,7 +109,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 format!("claimed_at = {now}, next_attempt_at = {until}"),
             ),
         ] {
-            let ids = self.ids(&format!("{is_misdated} LIMIT {AT_ONCE}")).await?;
+            let ids = self
+                .ids(&format!("{is_misdated} LIMIT {BATCH_SIZE}"))
+                .await?;
             has_more |= self.update_found(ids, &changes, &is_misdated).await?;
         }
         Ok(has_more)
@@ -128,7 +130,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             self.update(changes, &format!("{} AND {if_still}", has_id(ids)))
                 .await?;
         }
-        Ok(found == AT_ONCE)
+        Ok(found == BATCH_SIZE)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use inbox_core::PayloadHash;
 
-use super::order::Aggregate;
+use super::order::StoredKey;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::claim::storable;
@@ -15,29 +15,32 @@ use crate::db::sql::RowwiseSql;
 use crate::db::time::microseconds;
 
 /// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
-const LATEST: u128 = 253_370_764_800_000_000;
+const MAX_DUE_TIME: u128 = 253_370_764_800_000_000;
 
 /// A message to store.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Received<'a> {
+pub(crate) struct NewMessage<'a> {
     /// The message, and who it is for.
     pub(crate) message: WaitingMessage<'a>,
     /// What it stays in order with.
-    pub(crate) aggregate: Option<&'a Aggregate>,
+    pub(crate) ordering_key: Option<&'a StoredKey>,
     /// When it is due; `None`: at once.
     pub(crate) not_before: Option<SystemTime>,
 }
 
-impl Received<'_> {
+impl NewMessage<'_> {
     /// When it is due, in microseconds since 1970.
     pub(in crate::db) fn due(&self) -> Option<i64> {
-        microseconds(self.not_before?).min(LATEST).try_into().ok()
+        microseconds(self.not_before?)
+            .min(MAX_DUE_TIME)
+            .try_into()
+            .ok()
     }
 }
 
 /// The message that has the id of a received one already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct StoredCopy {
     /// Whether it is a dead letter. Otherwise it was processed, or is still to be.
     pub(crate) is_dead: bool,
     /// Whether the received one is no true copy.
@@ -64,7 +67,7 @@ pub(crate) trait Storing: Dialect {
     /// Inserts messages in their order, and returns how many.
     fn insert(
         rows: &mut StoredRows<'_, Self>,
-        new: &[Received<'_>],
+        new: &[NewMessage<'_>],
     ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 }
 
@@ -72,7 +75,7 @@ pub(crate) trait Storing: Dialect {
 pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     conn: &mut Db::Connection,
     sql: &RowwiseSql,
-    new: &[Received<'_>],
+    new: &[NewMessage<'_>],
 ) -> sqlx::Result<u64> {
     let rows = list(new.iter().enumerate(), |(n, received)| {
         values(sql, n, received)
@@ -91,7 +94,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
             .text(headers.as_str())
             .bytes(&message.envelope.payload)
             .text(kind.as_deref())
-            .id(received.aggregate.map(Aggregate::as_str));
+            .id(received.ordering_key.map(StoredKey::as_str));
     }
     insert.uncached().execute(conn).await
 }
@@ -103,8 +106,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// this fail with a unique violation, and is known at the next try.
     pub(crate) async fn store(
         &mut self,
-        batch: &[Received<'_>],
-    ) -> sqlx::Result<Vec<Option<Known>>> {
+        batch: &[NewMessage<'_>],
+    ) -> sqlx::Result<Vec<Option<StoredCopy>>> {
         let known = self.known(batch).await?;
         let new = batch
             .iter()
@@ -119,7 +122,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(known)
     }
 
-    async fn known(&mut self, batch: &[Received<'_>]) -> sqlx::Result<Vec<Option<Known>>> {
+    async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<Option<StoredCopy>>> {
         let consumer = batch.first().map_or("", |first| first.message.key.consumer);
         let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
         let select = Db::find_copies(self.statements, consumer, &ids);
@@ -134,13 +137,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
                     .push((status, row.bytes(2)?)),
             }
         }
-        let known = |received: &Received<'_>| {
+        let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, envelope, .. } = received.message;
-            let by_claim = claims.get(key.message_id).map(|hash| Known {
+            let by_claim = claims.get(key.message_id).map(|hash| StoredCopy {
                 is_dead: false,
                 has_other_payload: PayloadHash::of(&envelope.payload).differs_from(hash.as_deref()),
             });
-            by_claim.or(rows.get(key.message_id).map(|copies| Known {
+            by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
                 has_other_payload: copies
                     .iter()
@@ -152,13 +155,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
 }
 
 /// The values of the n-th row.
-fn values(sql: &RowwiseSql, n: usize, received: &Received<'_>) -> String {
+fn values(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
     const BOUND: usize = 7;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
     let parameters = ("parameters", &*parameters);
     let status = (
         "status",
-        received.aggregate.map_or("pending", |_| "waiting"),
+        received.ordering_key.map_or("pending", |_| "waiting"),
     );
     match received.due() {
         None => sql.store_row.fill(&[parameters, status]),

@@ -145,13 +145,13 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
     /// one of them is no longer done.
     pub(crate) async fn requeue_done(&mut self, batch: &[RowKey]) -> sqlx::Result<bool> {
         // Sorted, so that two replays take the locks in the same order.
-        let mut aggregates = BTreeMap::<_, Vec<_>>::new();
+        let mut keys_by_consumer = BTreeMap::<_, Vec<_>>::new();
         for row in batch {
             if let Some(key) = row.ordering_key.as_deref() {
-                aggregates.entry(&row.consumer).or_default().push(key);
+                keys_by_consumer.entry(&row.consumer).or_default().push(key);
             }
         }
-        for consumer in aggregates.keys() {
+        for consumer in keys_by_consumer.keys() {
             self.lock_order(consumer).await?;
         }
         let changes = format!(
@@ -167,8 +167,8 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
         if self.update(&changes, &done).await? != batch.len() {
             return Ok(false);
         }
-        for (consumer, keys) in aggregates {
-            self.line_up(consumer, &keys).await?;
+        for (consumer, keys) in keys_by_consumer {
+            self.reorder(consumer, &keys).await?;
         }
         Ok(true)
     }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use super::rows::{AT_ONCE, StoredRows};
+use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::{Dialect, count_up_to, has_id};
 use crate::db::driver::Query;
@@ -105,7 +105,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let select = query::<Db>(
             filter,
             format!(
-                "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {AT_ONCE}",
+                "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
                 self.table,
                 condition(filter),
                 is_delayed::<Db>(),

@@ -4,8 +4,8 @@ use inbox_core::IdProblem;
 
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
 use crate::db::{
-    ClaimKey, DeadLetter, DeadLetterReason, Ending, ExistingEntry, FailureText, InboxDatabase,
-    Known, Session,
+    ClaimKey, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus, InboxDatabase,
+    Session, StoredCopy,
 };
 use crate::observe::Event;
 use crate::process::connection::Connection;
@@ -75,7 +75,7 @@ pub(crate) async fn dead_letter_other_payload<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
     key: ClaimKey<'_>,
-    known: Known,
+    known: StoredCopy,
 ) -> Outcome {
     let (reason, text) = if known.is_dead {
         (DeadLetterReason::Blocked, FailureText::new(BLOCKED))
@@ -284,12 +284,12 @@ async fn write<Db: InboxDatabase>(
     storing(cx, message, STORING, writing).await
 }
 
-fn ending(message: &Message<'_>, reason: DeadLetterReason) -> Ending {
+fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {
     // After a collision, a message with this id was processed.
     if message.blocks_ordering_key && reason != DeadLetterReason::Collision {
-        Ending::Stopped
+        FinalStatus::Stopped
     } else {
-        Ending::Dead
+        FinalStatus::Dead
     }
 }
 
@@ -306,7 +306,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
         attempts = letter.attempts,
         blocks_ordering_key = message
             .kept_row()
-            .map(|_| ending(message, letter.reason) == Ending::Stopped),
+            .map(|_| ending(message, letter.reason) == FinalStatus::Stopped),
         "kept as a dead letter"
     );
     Finished::DeadLetter(letter.reason)

@@ -4,7 +4,7 @@
 
 use inbox_core::Envelope;
 
-use crate::db::{Claim, ClaimKey, Claimed, InboxDatabase, Session};
+use crate::db::{Claim, ClaimKey, ClaimOutcome, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
@@ -29,10 +29,10 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     key: ClaimKey<'_>,
     envelope: &Envelope,
-) -> Result<Option<(Session<Db>, Claimed)>, Retry> {
+) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = [Claim::new(key, envelope)];
     let (session, mut answers) = conn.begin(&conn.cx.begin, &claims).await?;
-    if let Some(won @ Claimed::Won { .. }) = answers.pop() {
+    if let Some(won @ ClaimOutcome::Won { .. }) = answers.pop() {
         return Ok(Some((session, won)));
     }
     conn.roll_back(session).await;

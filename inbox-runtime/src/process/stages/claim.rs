@@ -8,7 +8,7 @@ use inbox_core::Isolation;
 
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
-use crate::db::{Counted, InboxDatabase, Session};
+use crate::db::{AttemptCounts, InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
@@ -179,7 +179,7 @@ fn single_out_known<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {
         if let Some(won) = member.won()
-            && (member.stored_copy().is_some() || won.counted != Counted::default())
+            && (member.stored_copy().is_some() || won.counted != AttemptCounts::default())
         {
             member.leave(Retry::ALONE);
             found = true;

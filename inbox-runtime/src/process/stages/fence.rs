@@ -8,7 +8,8 @@ use smallvec::SmallVec;
 
 use super::response;
 use crate::db::{
-    ClaimKey, CommitOutcome, Counted, Done, FailureText, InboxDatabase, Lease, Session,
+    AttemptCounts, ClaimKey, CommitOutcome, CommitRequest, FailureText, InboxDatabase, Lease,
+    Session,
 };
 use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
@@ -18,7 +19,7 @@ pub(in crate::process) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
     /// Of the stored messages that it marks as done, which proves that it still has them.
     leases: Vec<Lease>,
-    answer: Option<&'a Response>,
+    response: Option<&'a Response>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
     has_counts: bool,
@@ -36,11 +37,11 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .map(|member| group.handler.key(member.id))
             .collect(),
         leases: done_rows(group).map(|row| row.lease).collect(),
-        answer: response::noted(group),
+        response: response::noted(group),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()
-            .any(|member| member.counted() != Counted::default()),
+            .any(|member| member.counted() != AttemptCounts::default()),
         swallowed: session.last_statement_error().map(str::to_owned),
     }
 }
@@ -65,18 +66,18 @@ impl<'a> Fence<'a> {
             claims: SmallVec::from_buf([claim]),
             isolation,
             leases: Vec::new(),
-            answer: None,
+            response: None,
             has_counts: false,
             swallowed: session.last_statement_error().map(str::to_owned),
         }
     }
 
     /// What the database is asked to prove and commit.
-    pub(in crate::process) fn request(&self, is_durable: bool) -> Done<'_> {
-        Done {
+    pub(in crate::process) fn request(&self, is_durable: bool) -> CommitRequest<'_> {
+        CommitRequest {
             keys: &self.claims,
             leases: &self.leases,
-            answer: self.answer,
+            response: self.response,
             have_failures: self.has_counts,
             isolation: self.isolation,
             is_durable,

@@ -41,7 +41,11 @@ pub(super) async fn recall<Db: InboxDatabase>(
 ) -> Result<(), Retry> {
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
-    let answer = statement("reading the answer", session.answer(handler.key(member.id))).await?;
+    let answer = statement(
+        "reading the answer",
+        session.response(handler.key(member.id)),
+    )
+    .await?;
     conn.keep(session);
     let Some(answer) = answer else {
         tracing::error!(

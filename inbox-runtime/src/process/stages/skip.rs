@@ -4,7 +4,7 @@ use inbox_core::PayloadHash;
 
 use super::response;
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::db::{ClaimKey, Existing, InboxDatabase, Session};
+use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
 use crate::process::failure::Abort;
@@ -71,7 +71,7 @@ fn duplicates<'a, Db: InboxDatabase>(group: &Group<'a, Db>) -> Vec<ClaimKey<'a>>
 fn compare<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<'_, Db>,
-    existing: Vec<Existing>,
+    existing: Vec<ExistingClaim>,
 ) -> Result<(), Abort<Db>> {
     let is_single = group.is_single();
     let mut existing = existing.into_iter();
@@ -81,7 +81,7 @@ fn compare<Db: InboxDatabase>(
         .filter(|member| member.is_duplicate())
     {
         let key = group.handler.key(member.id);
-        let Some(Existing::Claim { payload_hash, age }) = existing.next() else {
+        let Some(ExistingClaim::Claim { payload_hash, age }) = existing.next() else {
             tracing::warn!(
                 consumer = key.consumer,
                 message_id = key.message_id,

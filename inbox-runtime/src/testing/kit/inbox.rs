@@ -12,7 +12,7 @@ use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::MemoryBroker;
 use crate::config::InboxBuilder;
-use crate::db::{Fate, InboxDatabase, Session};
+use crate::db::{InboxDatabase, PublishOutcome, Session};
 use crate::observe::Monitor;
 
 /// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.
@@ -114,12 +114,17 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// Takes from the outbox what a relay would have sent since the last call.
     pub async fn published(&self) -> Vec<Published> {
         let (cx, mut published) = (&self.process.cx, Vec::new());
-        let mut session = or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.layout)).await);
+        let mut session =
+            or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
         or_panic(session.begin(&cx.begin).await);
         while let (round, messages) = or_panic(session.outbox().take(true).await)
             && !messages.is_empty()
         {
-            let fates = Vec::from_iter(messages.iter().map(|message| (message.row, Fate::Sent)));
+            let fates = Vec::from_iter(
+                messages
+                    .iter()
+                    .map(|message| (message.row, PublishOutcome::Sent)),
+            );
             or_panic(session.outbox().record(&round, &fates).await);
             published.extend(messages.into_iter().map(|message| Published {
                 destination: message.destination,

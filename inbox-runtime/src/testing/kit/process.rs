@@ -239,7 +239,7 @@ impl<Db: InboxDatabase> Process<Db> {
     }
 
     fn rows<'c>(&'c self, conn: &'c mut PoolConnection<Db>) -> TestRows<'c, Db> {
-        TestRows::new(&mut **conn, self.cx.layout.statements())
+        TestRows::new(&mut **conn, self.cx.session_config.statements())
     }
 }
 

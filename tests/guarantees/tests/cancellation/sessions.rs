@@ -12,8 +12,8 @@ use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_databas
 use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, Claimed, Claims, CommitOutcome, DeadLetter, Done, ExistingEntry, FailureText,
-    Layout, Session, TransactionOptions, commits_asynchronously, inspect,
+    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter, ExistingEntry,
+    FailureText, Session, SessionConfig, TransactionOptions, commits_asynchronously, inspect,
 };
 use inbox_runtime::{Envelope, MessageId};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
@@ -80,11 +80,11 @@ const fn key(id: &str) -> ClaimKey<'_> {
     }
 }
 
-const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> Done<'a> {
-    Done {
+const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> CommitRequest<'a> {
+    CommitRequest {
         keys,
         leases: &[],
-        answer: None,
+        response: None,
         have_failures: false,
         isolation: Isolation::ReadCommitted,
         is_durable: true,
@@ -126,7 +126,7 @@ struct Bench<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     pool: Pool<Db>,
     _tap: Option<Tap>,
-    layout: Arc<Layout<Db>>,
+    session_config: Arc<SessionConfig<Db>>,
     begin: Arc<str>,
 }
 
@@ -134,8 +134,8 @@ impl<Db: Answering> Bench<Db> {
     async fn new() -> Self {
         let sandbox = Db::fresh(3).await;
         let claim_timeout = Duration::from_secs(5);
-        let layout = inspect(&sandbox.pool).await.unwrap();
-        let begin = layout.begin_text(&TransactionOptions {
+        let session_config = inspect(&sandbox.pool).await.unwrap();
+        let begin = session_config.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout,
             idle_limit: Duration::from_secs(60),
@@ -145,13 +145,13 @@ impl<Db: Answering> Bench<Db> {
             sandbox,
             pool,
             _tap: tap,
-            layout: Arc::new(layout),
+            session_config: Arc::new(session_config),
             begin,
         }
     }
 
     async fn session(&self) -> Result<Session<Db>, sqlx::Error> {
-        Session::open(&self.pool, Arc::clone(&self.layout)).await
+        Session::open(&self.pool, Arc::clone(&self.session_config)).await
     }
 
     /// The message with its claim.
@@ -194,11 +194,11 @@ on_each_database! {
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
                 let next = bench.claims(&claims[1..2]);
-                let (outcome, claimed) = session.fence_and_commit(&Done { is_durable, ..done(&[a]) }, Some(&next)).await;
+                let (outcome, claimed) = session.fence_and_commit(&CommitRequest { is_durable, ..done(&[a]) }, Some(&next)).await;
                 committed(&outcome);
                 claimed.unwrap()?;
                 book(&mut session, &ids[1]).await?;
-                committed(&session.fence_and_commit(&Done { is_durable, ..done(&[b]) }, None).await.0);
+                committed(&session.fence_and_commit(&CommitRequest { is_durable, ..done(&[b]) }, None).await.0);
                 if !is_durable {
                     session.flush().await?;
                 }
@@ -214,7 +214,7 @@ on_each_database! {
             }
             Work::Duplicate => {
                 let claimed = session.claim(&bench.claims(&claims[..1])).await?;
-                assert_eq!(claimed, [Claimed::Duplicate]);
+                assert_eq!(claimed, [ClaimOutcome::Duplicate]);
                 let next = bench.claims(&claims[1..2]);
                 let (_, claimed) = session.skip(&[a], Some(&next)).await?;
                 claimed.unwrap()?;
@@ -231,7 +231,7 @@ on_each_database! {
                 session.commit().await?;
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
-                committed(&session.fence_and_commit(&Done { have_failures: true, ..done(&[a]) }, None).await.0);
+                committed(&session.fence_and_commit(&CommitRequest { have_failures: true, ..done(&[a]) }, None).await.0);
             }
             Work::Dead => dead(bench, &mut session, &claims[..1], &envelopes[0]).await?,
         }
@@ -268,10 +268,10 @@ on_each_database! {
             dead(bench, &mut session, &claims, &envelope).await?;
         } else {
             match session.claim(&bench.claims(&claims)).await?.as_slice() {
-                [Claimed::Won { .. }] => {
+                [ClaimOutcome::Won { .. }] => {
                     book(&mut session, id).await?;
                     let keys = [key(id)];
-                    let done = Done { have_failures: true, ..done(&keys) };
+                    let done = CommitRequest { have_failures: true, ..done(&keys) };
                     committed(&session.fence_and_commit(&done, None).await.0);
                 }
                 _ => drop(session.skip(&[key(id)], None).await?),

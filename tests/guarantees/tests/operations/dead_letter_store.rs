@@ -17,7 +17,7 @@ use inbox_runtime::admin::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::storage::{
-    DeadLetter, ExistingEntry, FailureText, Layout, inspect, store_dead_letter,
+    DeadLetter, ExistingEntry, FailureText, SessionConfig, inspect, store_dead_letter,
 };
 use inbox_runtime::{
     AdminError, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables,
@@ -28,21 +28,21 @@ use sqlx::Database as _;
 /// Keeps dead letters as the runtime does.
 struct Keeper<'a, Db: TestDatabase> {
     sandbox: &'a Sandbox<Db>,
-    layout: Layout<Db>,
+    session_config: SessionConfig<Db>,
 }
 
 impl<'a, Db: TestDatabase> Keeper<'a, Db> {
     async fn new(sandbox: &'a Sandbox<Db>) -> Self {
         Self {
             sandbox,
-            layout: inspect(&sandbox.pool).await.unwrap(),
+            session_config: inspect(&sandbox.pool).await.unwrap(),
         }
     }
 
     /// Keeps a message and answers the number of its entry.
     async fn keep_as(&self, letter: &DeadLetter<'_>, existing: ExistingEntry) -> i64 {
         let mut conn = self.sandbox.pool.acquire().await.unwrap();
-        store_dead_letter(&mut *conn, &self.layout, letter, existing)
+        store_dead_letter(&mut *conn, &self.session_config, letter, existing)
             .await
             .unwrap();
         drop(conn);

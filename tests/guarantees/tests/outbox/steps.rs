@@ -174,7 +174,7 @@ on_each_database! {
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
         // It was not dead after all.
-        scene.run("UPDATE inbox_steps SET signature = 'charge -> i64', answer = '77'").await;
+        scene.run("UPDATE inbox_steps SET signature = 'charge -> i64', result = '77'").await;
         drop(hold);
         all_acked(&scene.broker).await;
         running.stop().await;
@@ -323,7 +323,7 @@ async fn a_changed_program_and_a_misuse_are_told_and_nothing_is_called() {
     }
     assert_eq!((card.calls(), scene.sandbox.claims_total().await), (0, 0));
     assert_eq!(
-        scene.count("inbox_steps WHERE answer IS NULL").await,
+        scene.count("inbox_steps WHERE result IS NULL").await,
         0,
         "a lease is left"
     );

@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use super::rows::{OutboxRows, OutboxState, is_due};
 use crate::db::dialect::{Dialect, age, count_up_to, has_id, list};
-use crate::db::driver::{Answers, one_row};
+use crate::db::driver::{QueryResults, one_row};
 use crate::db::time::moment;
 
 /// Whether there is work for a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct OutboxStatus {
     /// The database's time.
     pub(crate) now: SystemTime,
     /// Whether there are new messages.
@@ -41,7 +41,7 @@ impl OutboxSize {
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Looks for work, and locks nothing.
-    pub(crate) async fn look(&mut self) -> sqlx::Result<Look> {
+    pub(crate) async fn status(&mut self) -> sqlx::Result<OutboxStatus> {
         let select = format!(
             "SELECT {now}, (SELECT 1 FROM {table} WHERE {pending} LIMIT 1), \
              (SELECT 1 FROM {table} WHERE {is_due} ORDER BY next_attempt_at LIMIT 1)",
@@ -51,7 +51,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             is_due = is_due::<Db>(),
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        Ok(Look {
+        Ok(OutboxStatus {
             now: moment(row.integer(0)?),
             has_pending: row.flag(1)?,
             has_due: row.flag(2)?,
@@ -96,7 +96,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             "SELECT id FROM {} WHERE {is_misdated} LIMIT 1000",
             self.table
         );
-        let rows = Answers::<Db>::to(self.conn, select).await.into_rows()?;
+        let rows = QueryResults::<Db>::to(self.conn, select)
+            .await
+            .into_rows()?;
         if rows.is_empty() {
             return Ok(false);
         }

@@ -1,6 +1,6 @@
 //! A table as its database describes it.
 
-use super::needed::Content;
+use super::expected::Content;
 use crate::db::dialect::Dialect;
 use crate::db::driver::Row;
 
@@ -14,7 +14,7 @@ pub(crate) trait Catalog: Dialect {
         conn: &mut Self::Connection,
         schema: &str,
         name: &str,
-    ) -> impl Future<Output = sqlx::Result<Option<Result<Table, Unfit>>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<Result<Table, Unsupported>>>> + Send;
 
     /// Whether the column's type gives all such content back unchanged.
     fn holds(column: &Column, content: Content) -> bool;
@@ -27,9 +27,9 @@ pub(crate) trait Catalog: Dialect {
 }
 
 /// Why something is no table for us, whatever its columns: the end of a sentence that begins with its name.
-pub(crate) struct Unfit(pub(crate) String);
+pub(crate) struct Unsupported(pub(crate) String);
 
-impl Unfit {
+impl Unsupported {
     pub(crate) fn being(kind: &str) -> Self {
         Self(format!(
             "is {kind}: the inbox relies on the keys and rows of one plain table; make it one, or name one with \

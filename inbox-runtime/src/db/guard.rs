@@ -7,14 +7,14 @@ use sqlx::pool::PoolConnection;
 ///
 /// A driver that is dropped while BEGIN is under way need not know of the transaction, and would not roll it back.
 #[derive(Debug)]
-pub(crate) struct ClosedUnlessDone<Db: Database> {
+pub(crate) struct ConnectionGuard<Db: Database> {
     /// The connection.
     pub(crate) conn: PoolConnection<Db>,
     /// Whether nothing is open or under way on it.
     pub(crate) is_done: bool,
 }
 
-impl<Db: Database> ClosedUnlessDone<Db> {
+impl<Db: Database> ConnectionGuard<Db> {
     /// Guards a connection whose work is not done yet.
     pub(crate) const fn new(conn: PoolConnection<Db>) -> Self {
         Self {
@@ -29,7 +29,7 @@ impl<Db: Database> ClosedUnlessDone<Db> {
     }
 }
 
-impl<Db: Database> Drop for ClosedUnlessDone<Db> {
+impl<Db: Database> Drop for ConnectionGuard<Db> {
     fn drop(&mut self) {
         if !self.is_done {
             self.conn.close_on_drop();

@@ -31,11 +31,11 @@ pub(super) enum Filled {
     WithSerial,
 }
 
-pub(super) type NeededColumn = (&'static str, Content, Filled);
+pub(super) type ExpectedColumn = (&'static str, Content, Filled);
 
-pub(super) struct Needed<'a> {
+pub(super) struct ExpectedTable<'a> {
     pub(super) name: &'a str,
-    pub(super) columns: Vec<NeededColumn>,
+    pub(super) columns: Vec<ExpectedColumn>,
     /// The unique keys.
     pub(super) keys: &'static [&'static [&'static str]],
     /// The column by which the purge finds rows.
@@ -52,8 +52,8 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 10] {
-    let mut claims = Needed {
+pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [ExpectedTable<'_>; 10] {
+    let mut claims = ExpectedTable {
         name: tables.processed_name(),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
@@ -62,7 +62,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
             ("message_type", NOTE, Sometimes),
             ("correlation_id", NOTE, Sometimes),
             ("payload_hash", Bytes(33), Always),
-            ("answer", PAYLOAD, Sometimes),
+            ("response", PAYLOAD, Sometimes),
         ],
         keys: &[IDENTITY],
         expires_by: Some("received_at"),
@@ -71,7 +71,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
     if claims_have_nonce {
         claims.columns.push(("claim_nonce", Integer(8), Always));
     }
-    let dead_letters = Needed {
+    let dead_letters = ExpectedTable {
         name: tables.dead_letters_name(),
         columns: vec![
             ("id", Integer(4), WithSerial),
@@ -96,7 +96,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
-    let attempts = Needed {
+    let attempts = ExpectedTable {
         name: tables.attempts_name(),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
@@ -111,7 +111,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: Some("last_failed_at"),
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let messages = Needed {
+    let messages = ExpectedTable {
         name: tables.messages_name(),
         columns: vec![
             ("id", Integer(4), WithSerial),
@@ -137,14 +137,14 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let locks = Needed {
+    let locks = ExpectedTable {
         name: tables.locks_name(),
         columns: vec![("name", Id(255), Always)],
         keys: &[&["name"]],
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
-    let audit = Needed {
+    let audit = ExpectedTable {
         name: tables.audit_name(),
         columns: vec![
             ("audit_id", Id(255), Always),
@@ -163,7 +163,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &[],
     };
-    let outbox = Needed {
+    let outbox = ExpectedTable {
         name: tables.outbox_name(),
         columns: vec![
             ("id", Integer(8), WithSerial),
@@ -185,14 +185,14 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let steps = Needed {
+    let steps = ExpectedTable {
         name: tables.steps_name(),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
             ("consumer_name", CONSUMER, Always),
             ("step", Id(MAX_ID_BYTES), Always),
             ("signature", NOTE, Sometimes),
-            ("answer", PAYLOAD, Sometimes),
+            ("result", PAYLOAD, Sometimes),
             ("payload_hash", Bytes(33), Sometimes),
             ("leased_by", Text(32), Always),
             ("leased_until", Time, Always),
@@ -202,7 +202,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: Some("written_at"),
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let reports = Needed {
+    let reports = ExpectedTable {
         name: tables.reports_name(),
         columns: vec![
             ("kind", Id(32), Always),
@@ -215,7 +215,7 @@ pub(super) fn needed(tables: &Tables, claims_have_nonce: bool) -> [Needed<'_>; 1
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    let consumers = Needed {
+    let consumers = ExpectedTable {
         name: tables.consumers_name(),
         columns: vec![
             ("consumer_name", CONSUMER, Always),

@@ -8,11 +8,11 @@ use super::claim::{BY_KEY, ClaimKey};
 use super::dialect::{Dialect, TableNames, age, count_up_to};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
-use super::retention::{Expiring, is_needed};
+use super::retention::{PurgeTarget, is_needed};
 use super::time::microseconds;
 
 /// Where counting stops.
-const MOST: u64 = OutboxSize::MAX_COUNT;
+const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 
 /// Among how many rows the oldest is looked for.
 const SAMPLE: u64 = 10_000;
@@ -44,19 +44,19 @@ pub(crate) struct TableSize {
     /// With its indexes.
     pub(crate) bytes: u64,
     /// Which of its rows expire.
-    pub(crate) expiring: Option<Expiring>,
+    pub(crate) expiring: Option<PurgeTarget>,
     /// The age of the oldest row that nothing but its retention keeps.
     pub(crate) oldest: Option<Duration>,
 }
 
 /// The tables on one connection. Every method fails with what the database answers.
-pub(crate) struct SurveyRows<'c, Db: Dialect> {
+pub(crate) struct StatisticsRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     statements: &'c Db::Statements,
     tables: &'c TableNames,
 }
 
-impl<'c, Db: Dialect> SurveyRows<'c, Db> {
+impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
     /// The tables on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
@@ -76,7 +76,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
             ..
         } = self.tables;
         // The condition of the index of aggregates.
-        let in_aggregate = |status| {
+        let in_key_index = |status| {
             format!(
                 "{messages} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'"
             )
@@ -84,8 +84,8 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
         let counts = [
             format!("{dead_letters} WHERE replayed_at IS NULL"),
             format!("{messages} WHERE status = 'pending'"),
-            in_aggregate("waiting"),
-            in_aggregate("stopped"),
+            in_key_index("waiting"),
+            in_key_index("stopped"),
         ];
         let select = format!(
             "SELECT {counts}, (SELECT {age} FROM ( \
@@ -94,13 +94,13 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
                       WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
                      stored_at) AS since \
                  FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample)",
-            counts = counts.map(|rows| count_up_to(MOST, &rows)).join(", "),
+            counts = counts.map(|rows| count_up_to(MAX_COUNT, &rows)).join(", "),
             age = age::<Db>("min(since)"),
         );
         let row = one_row::<Db>(self.conn, select).await?;
         Ok(Unfinished {
             dead_letters: row.integer(0)?,
-            waiting: MOST.min(row.integer::<u64>(1)? + row.integer::<u64>(2)?),
+            waiting: MAX_COUNT.min(row.integer::<u64>(1)? + row.integer::<u64>(2)?),
             blocked_keys: row.integer(3)?,
             oldest_waiting: Duration::from_micros(row.integer(4)?),
             outbox: OutboxRows::<Db>::new(self.conn, self.statements)
@@ -116,26 +116,26 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
             (
                 &tables.processed,
                 plain.processed_name(),
-                Some(Expiring::Claims),
+                Some(PurgeTarget::Claims),
             ),
             (
                 &tables.messages,
                 plain.messages_name(),
-                Some(Expiring::Stored),
+                Some(PurgeTarget::Stored),
             ),
-            (&tables.outbox, plain.outbox_name(), Some(Expiring::Sent)),
-            (&tables.steps, plain.steps_name(), Some(Expiring::Steps)),
+            (&tables.outbox, plain.outbox_name(), Some(PurgeTarget::Sent)),
+            (&tables.steps, plain.steps_name(), Some(PurgeTarget::Steps)),
             (
                 &tables.attempts,
                 plain.attempts_name(),
-                Some(Expiring::Attempts),
+                Some(PurgeTarget::Attempts),
             ),
             (&tables.dead_letters, plain.dead_letters_name(), None),
         ] {
             let oldest = expiring.map_or("NULL".to_owned(), |rows| oldest::<Db>(rows, tables));
             let found = one_row::<Db>(
                 self.conn,
-                format!("SELECT {}, {oldest}", count_up_to(MOST, table)),
+                format!("SELECT {}, {oldest}", count_up_to(MAX_COUNT, table)),
             )
             .await?;
             let size = Query::<Db>::new(Db::size_of(table))
@@ -145,7 +145,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
             sizes.push(TableSize {
                 name: name.to_owned(),
                 rows: match found.integer(0)? {
-                    MOST => MOST.max(size.integer(0)?),
+                    MAX_COUNT => MAX_COUNT.max(size.integer(0)?),
                     counted => counted,
                 },
                 bytes: size.integer(1)?,
@@ -161,12 +161,12 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
         Ok(sizes)
     }
 
-    /// Counts the rows from before `cutoff`, up to `most`.
+    /// Counts the rows from before `cutoff`, up to `limit`.
     pub(crate) async fn expired(
         &mut self,
-        rows: Expiring,
+        rows: PurgeTarget,
         cutoff: SystemTime,
-        most: u64,
+        limit: u64,
     ) -> sqlx::Result<u64> {
         let (table, time) = rows.table_and_time(self.tables);
         let ahead = format!(
@@ -175,7 +175,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
             Db::epoch_microseconds(Db::CURRENT_TIME)
         );
         let rows = format!("{table} WHERE {time} < {}", Db::now_plus(&ahead));
-        one_row::<Db>(self.conn, format!("SELECT {}", count_up_to(most, &rows)))
+        one_row::<Db>(self.conn, format!("SELECT {}", count_up_to(limit, &rows)))
             .await?
             .integer(0)
     }
@@ -191,7 +191,7 @@ impl<'c, Db: Dialect> SurveyRows<'c, Db> {
 }
 
 /// A subquery for [`TableSize::oldest`]. It gives up behind a thousand rows that are still needed.
-fn oldest<Db: Dialect>(rows: Expiring, tables: &TableNames) -> String {
+fn oldest<Db: Dialect>(rows: PurgeTarget, tables: &TableNames) -> String {
     let (table, time) = rows.table_and_time(tables);
     format!(
         "(SELECT {age} FROM (SELECT {key}, {time} AS since FROM {table} WHERE {time} IS NOT NULL \
