@@ -37,7 +37,8 @@ pub struct HandlerError(Outer);
 struct Outer(#[source] Marked);
 
 /// An error with what its handler asked for.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{source}")]
 struct Marked {
     source: BoxError,
     kind: Kind,
@@ -146,28 +147,11 @@ impl fmt::Debug for HandlerError {
     }
 }
 
-impl fmt::Display for Marked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.source, f)
-    }
-}
-
-impl Error for Marked {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&*self.source)
-    }
-}
-
 /// The error and everything in its `source()` chain, outermost first.
 pub fn chain<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    let mut next = Some(error);
-    std::iter::from_fn(move || {
-        let current = next?;
-        next = current.source();
-        Some(current)
-    })
+    std::iter::successors(Some(error), |&error| error.source())
 }
 
 /// An error and its causes as one text.

@@ -50,7 +50,7 @@ pub use message::{
 };
 pub use outgoing::CAUSATION_ID;
 pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
-pub use tables::{InvalidTableNames, Tables};
+pub use tables::{InvalidTableNames, TableKind, Tables};
 pub use tx::{Savepoint, Tx};
 
 #[cfg(feature = "macros")]

@@ -2,11 +2,13 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::Publisher;
 use crate::database::Database;
+use crate::database::outbox::{OutboxRow, channel, storable_key};
 use crate::message::{Envelope, Headers, MAX_ID_BYTES, MessageId};
-use crate::tables::{Tables, as_configured};
+use crate::tables::{TableKind, Tables};
 
 /// The header with the id of the message whose handler published this one.
 pub const CAUSATION_ID: &str = "causation-id";
@@ -14,20 +16,13 @@ pub const CAUSATION_ID: &str = "causation-id";
 /// The headers of W3C Trace Context.
 const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
-/// The name of an outbox table.
-#[derive(Debug, Clone)]
-pub struct OutboxName {
-    /// Quoted, with its schema if that is known.
-    pub quoted: String,
-    /// Without quotes or schema.
-    pub plain: String,
-}
-
 /// The outbox that a transaction publishes to, and the checks that apply to its messages.
 #[derive(Clone)]
 pub struct Target {
-    /// The table.
-    pub outbox: OutboxName,
+    /// The quoted name of the outbox, with its schema if that is known.
+    pub table: String,
+    /// The name of the outbox without quotes or schema.
+    pub name: String,
     /// The publisher of the relay in this process, which validates each message.
     pub publisher: Option<Arc<dyn Publisher>>,
     /// Whether an insert notifies the relays of other processes.
@@ -39,26 +34,51 @@ pub struct Target {
 impl Target {
     /// Creates a target without checks or notifications.
     #[must_use]
-    pub const fn new(outbox: OutboxName) -> Self {
+    pub fn new<Db: Database>(tables: &Tables) -> Self {
         Self {
-            outbox,
+            table: Db::quoted_table(tables, TableKind::Outbox),
+            name: tables.name(TableKind::Outbox).to_owned(),
             publisher: None,
             notifies: false,
             max_payload: u64::MAX,
         }
     }
 
-    pub(crate) fn of<Db: Database>(tables: &Tables) -> Self {
-        Self::new(OutboxName {
-            quoted: as_configured::<Db>(tables, tables.outbox_name()),
-            plain: tables.outbox_name().to_owned(),
-        })
+    /// Adds a message to the outbox.
+    pub(crate) async fn insert<Db: Database>(
+        &self,
+        conn: &mut Db::Connection,
+        destination: &str,
+        envelope: &Envelope,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        let is_delayed = !delay.is_zero();
+        // A reminder for next week must not block the messages that are published until then.
+        let key = envelope.key.as_deref().filter(|_| !is_delayed);
+        let (key, headers) = (key.map(storable_key), envelope.to_document());
+        let row = OutboxRow {
+            table: &self.table,
+            channel: self.notifies.then(|| channel(&self.name)),
+            message_id: envelope.id.as_deref(),
+            destination,
+            ordering_key: key.as_deref(),
+            headers: &headers,
+            payload: &envelope.payload,
+            delay_microseconds: is_delayed
+                .then(|| delay.as_micros().try_into().unwrap_or(i64::MAX)),
+        };
+        match Db::insert_outbox_row(conn, &row).await? {
+            1 => Ok(()),
+            _ => Err(sqlx::Error::Protocol(
+                "the message was not written to the outbox (a trigger on the table?)".to_owned(),
+            )),
+        }
     }
 }
 
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Target").field(&self.outbox).finish()
+        f.debug_tuple("Target").field(&self.table).finish()
     }
 }
 

@@ -14,11 +14,10 @@ use uuid::Uuid;
 
 use crate::broker::PublishError;
 use crate::database::Database;
-use crate::database::outbox::insert;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId};
 use crate::outgoing::Target;
-use crate::tables::Tables;
+use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
 /// The most bytes of a destination in the outbox.
@@ -97,7 +96,7 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
         destination: impl Into<String>,
         payload: impl Into<Bytes>,
     ) -> Publishing<'_, Db> {
-        let target = Arc::new(Target::of::<Db>(&Tables::default()));
+        let target = Arc::new(Target::new::<Db>(&Tables::default()));
         Publishing::new(
             Writer::Application(&mut **self),
             target,
@@ -196,7 +195,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self.problem = self.problem.or(tables.check().err().map(Into::into));
         self.target = Arc::new(Target {
             notifies: self.target.notifies,
-            ..Target::of::<Db>(tables)
+            ..Target::new::<Db>(tables)
         });
         self
     }
@@ -260,13 +259,16 @@ impl<'t, Db: Database> Publishing<'t, Db> {
                 }
                 tx.has_published = true;
                 let (conn, last_error, _) = tx.start_statement();
-                let inserted =
-                    insert::<Db>(conn, target, destination, &self.envelope, self.delay).await;
+                let inserted = target
+                    .insert::<Db>(conn, destination, &self.envelope, self.delay)
+                    .await;
                 inserted.inspect_err(|error| last_error.note::<Db>(error))?;
             }
             Writer::Application(conn) => {
-                insert::<Db>(conn, target, destination, &self.envelope, self.delay).await?;
-                with_signal(&target.outbox.plain, |written| written.send_replace(()));
+                target
+                    .insert::<Db>(conn, destination, &self.envelope, self.delay)
+                    .await?;
+                with_signal(&target.name, |written| written.send_replace(()));
             }
         }
         Ok(message_id)
@@ -296,7 +298,7 @@ impl<Db: Database> fmt::Debug for Publishing<'_, Db> {
 /// One for the whole process, because such a transaction knows no inbox.
 #[must_use]
 pub fn application_writes(tables: &Tables) -> watch::Receiver<()> {
-    with_signal(tables.outbox_name(), watch::Sender::subscribe)
+    with_signal(tables.name(TableKind::Outbox), watch::Sender::subscribe)
 }
 
 fn with_signal<T>(outbox: &str, act: impl FnOnce(&watch::Sender<()>) -> T) -> T {

@@ -1,319 +1,192 @@
 //! The names of the tables, and which names are allowed.
 
-use crate::database::Database;
+use std::borrow::Cow;
 
-/// The names of the framework's tables and of the schema that they live in.
+/// Leaves room for the longest suffix.
+const MAX_PREFIX_BYTES: usize = Tables::MAX_BYTES - "_dead_letters".len();
+
+/// One of the inbox's tables. [`Tables::name`] returns its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum TableKind {
+    /// Claims of processed messages. Defaults to `inbox_processed_messages`.
+    Processed,
+    /// Dead letters. Defaults to `inbox_dead_letters`.
+    DeadLetters,
+    /// Failed attempts. Defaults to `inbox_attempts`.
+    Attempts,
+    /// Stored and parked messages. Defaults to `inbox_messages`.
+    Messages,
+    /// Named locks. Defaults to `inbox_locks`.
+    Locks,
+    /// Changes that operators made. Defaults to `inbox_audit`.
+    Audit,
+    /// Messages to publish. Defaults to `inbox_outbox`.
+    Outbox,
+    /// Results of external calls. Defaults to `inbox_steps`.
+    Steps,
+    /// Monitoring reports. Defaults to `inbox_reports`.
+    Reports,
+    /// One record per consumer. Defaults to `inbox_consumers`.
+    Consumers,
+    /// The migrations that have run. Defaults to `_inbox_migrations`.
+    Migrations,
+}
+
+impl TableKind {
+    /// Every table, in the order of the variants.
+    pub const ALL: &[Self] = &[
+        Self::Processed,
+        Self::DeadLetters,
+        Self::Attempts,
+        Self::Messages,
+        Self::Locks,
+        Self::Audit,
+        Self::Outbox,
+        Self::Steps,
+        Self::Reports,
+        Self::Consumers,
+        Self::Migrations,
+    ];
+
+    /// Returns the default name, and the suffix that follows a prefix.
+    const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Processed => ("inbox_processed_messages", "processed"),
+            Self::DeadLetters => ("inbox_dead_letters", "dead_letters"),
+            Self::Attempts => ("inbox_attempts", "attempts"),
+            Self::Messages => ("inbox_messages", "messages"),
+            Self::Locks => ("inbox_locks", "locks"),
+            Self::Audit => ("inbox_audit", "audit"),
+            Self::Outbox => ("inbox_outbox", "outbox"),
+            Self::Steps => ("inbox_steps", "steps"),
+            Self::Reports => ("inbox_reports", "reports"),
+            Self::Consumers => ("inbox_consumers", "consumers"),
+            Self::Migrations => ("_inbox_migrations", "migrations"),
+        }
+    }
+}
+
+/// The schema and the names of the inbox's tables.
 ///
-/// A name may be anything the database accepts between quotes: `order`, `In Box` and `my-app` work. Refused
-/// are names that are empty, longer than [`Tables::MAX_BYTES`], or contain quotes, semicolons, backslashes or
-/// control characters.
+/// A name can be anything that the database accepts between quotes, such as `order`, `In Box` or `my-app`. It must not
+/// be empty, be longer than [`Tables::MAX_BYTES`], or contain quotes, brackets, semicolons, backslashes or control
+/// characters.
 ///
 /// ```
-/// use inbox_core::Tables;
+/// use inbox_core::{TableKind, Tables};
 ///
-/// let tables = Tables::default().schema("my-app").processed("inbox");
-/// assert!(tables.check().is_ok());
+/// let tables = Tables::default().schema("my-app").prefix("billing");
+/// assert_eq!(tables.name(TableKind::Outbox), "billing_outbox");
 /// assert!(Tables::default().processed("x\"; DROP TABLE y; --").check().is_err());
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tables {
     schema: Option<String>,
-    processed: String,
-    dead_letters: String,
-    attempts: String,
-    messages: String,
-    locks: String,
-    audit: String,
-    outbox: String,
-    steps: String,
-    reports: String,
-    consumers: String,
-    migrations: String,
+    prefix: Option<String>,
+    /// Indexed by [`TableKind`].
+    names: [Cow<'static, str>; TableKind::ALL.len()],
 }
 
 impl Default for Tables {
     fn default() -> Self {
         Self {
             schema: None,
-            processed: "inbox_processed_messages".to_owned(),
-            dead_letters: "inbox_dead_letters".to_owned(),
-            attempts: "inbox_attempts".to_owned(),
-            messages: "inbox_messages".to_owned(),
-            locks: "inbox_locks".to_owned(),
-            audit: "inbox_audit".to_owned(),
-            outbox: "inbox_outbox".to_owned(),
-            steps: "inbox_steps".to_owned(),
-            reports: "inbox_reports".to_owned(),
-            consumers: "inbox_consumers".to_owned(),
-            migrations: "_inbox_migrations".to_owned(),
+            prefix: None,
+            names: std::array::from_fn(|index| TableKind::ALL[index].names().0.into()),
         }
     }
 }
 
 impl Tables {
-    /// The longest name, in bytes: PostgreSQL cuts at 63, and names of indexes are made by adding to it.
+    /// The maximum length of a name, in bytes. PostgreSQL allows 63, and the name of an index adds a suffix.
     pub const MAX_BYTES: usize = 48;
 
-    /// Sets the schema. Without one the connection's own default is looked up once, at start-up.
+    /// Sets the schema. Defaults to the connection's own schema, which is looked up once at startup.
     #[must_use]
     pub fn schema(mut self, name: impl Into<String>) -> Self {
         self.schema = Some(name.into());
         self
     }
 
-    /// Names the table of claims (default `inbox_processed_messages`).
+    /// Names all tables `{prefix}_processed`, `{prefix}_outbox` and so on, for a second inbox in the same schema.
+    ///
+    /// The prefix can have up to 35 bytes. It replaces a name that was set with [`processed`](Self::processed).
+    #[must_use]
+    pub fn prefix(mut self, prefix: &str) -> Self {
+        for (name, kind) in self.names.iter_mut().zip(TableKind::ALL) {
+            *name = format!("{prefix}_{}", kind.names().1).into();
+        }
+        self.prefix = Some(prefix.to_owned());
+        self
+    }
+
+    /// Sets the name of the table of claims, for example to keep an existing one. Defaults to `inbox_processed_messages`.
     #[must_use]
     pub fn processed(mut self, name: impl Into<String>) -> Self {
-        self.processed = name.into();
+        self.names[TableKind::Processed as usize] = name.into().into();
         self
     }
 
-    /// Names the table of dead letters (default `inbox_dead_letters`).
-    #[must_use]
-    pub fn dead_letters(mut self, name: impl Into<String>) -> Self {
-        self.dead_letters = name.into();
-        self
-    }
-
-    /// Names the table of counted failures (default `inbox_attempts`).
-    #[must_use]
-    pub fn attempts(mut self, name: impl Into<String>) -> Self {
-        self.attempts = name.into();
-        self
-    }
-
-    /// Names the table of stored and parked messages (default `inbox_messages`).
-    #[must_use]
-    pub fn messages(mut self, name: impl Into<String>) -> Self {
-        self.messages = name.into();
-        self
-    }
-
-    /// Names the table whose rows serve as locks (default `inbox_locks`). Inboxes may share it.
-    #[must_use]
-    pub fn locks(mut self, name: impl Into<String>) -> Self {
-        self.locks = name.into();
-        self
-    }
-
-    /// Names the table that records the changes of operators (default `inbox_audit`). Inboxes may share it.
-    #[must_use]
-    pub fn audit(mut self, name: impl Into<String>) -> Self {
-        self.audit = name.into();
-        self
-    }
-
-    /// Names the table of messages to publish (default `inbox_outbox`). All of them go to one broker.
-    #[must_use]
-    pub fn outbox(mut self, name: impl Into<String>) -> Self {
-        self.outbox = name.into();
-        self
-    }
-
-    /// Names the table with the answers of steps (default `inbox_steps`).
-    #[must_use]
-    pub fn steps(mut self, name: impl Into<String>) -> Self {
-        self.steps = name.into();
-        self
-    }
-
-    /// Names the table in which inboxes report to operators (default `inbox_reports`).
-    #[must_use]
-    pub fn reports(mut self, name: impl Into<String>) -> Self {
-        self.reports = name.into();
-        self
-    }
-
-    /// Sets the name of the table with one record per consumer. Defaults to `inbox_consumers`.
-    #[must_use]
-    pub fn consumers(mut self, name: impl Into<String>) -> Self {
-        self.consumers = name.into();
-        self
-    }
-
-    /// Names the ledger of our own migrations (default `_inbox_migrations`).
-    #[must_use]
-    pub fn migrations(mut self, name: impl Into<String>) -> Self {
-        self.migrations = name.into();
-        self
-    }
-
-    /// Names all tables `{prefix}_processed`, `{prefix}_outbox` and so on: for a second inbox in the same schema.
-    #[must_use]
-    pub fn prefix(self, prefix: &str) -> Self {
-        let named = |table| format!("{prefix}_{table}");
-        Self {
-            schema: self.schema,
-            processed: named("processed"),
-            dead_letters: named("dead_letters"),
-            attempts: named("attempts"),
-            messages: named("messages"),
-            locks: named("locks"),
-            audit: named("audit"),
-            outbox: named("outbox"),
-            steps: named("steps"),
-            reports: named("reports"),
-            consumers: named("consumers"),
-            migrations: named("migrations"),
-        }
-    }
-
-    /// The schema that was asked for.
+    /// Returns the schema, if one was set.
     #[must_use]
     pub fn schema_name(&self) -> Option<&str> {
         self.schema.as_deref()
     }
 
-    /// The name of the table of claims.
+    /// Returns the name of a table, without its schema.
     #[must_use]
-    pub fn processed_name(&self) -> &str {
-        &self.processed
+    pub fn name(&self, table: TableKind) -> &str {
+        &self.names[table as usize]
     }
 
-    /// The name of the table of dead letters.
-    #[must_use]
-    pub fn dead_letters_name(&self) -> &str {
-        &self.dead_letters
-    }
-
-    /// The name of the table of counted failures.
-    #[must_use]
-    pub fn attempts_name(&self) -> &str {
-        &self.attempts
-    }
-
-    /// The name of the table of stored and parked messages.
-    #[must_use]
-    pub fn messages_name(&self) -> &str {
-        &self.messages
-    }
-
-    /// The name of the table whose rows serve as locks.
-    #[must_use]
-    pub fn locks_name(&self) -> &str {
-        &self.locks
-    }
-
-    /// The name of the audit table.
-    #[must_use]
-    pub fn audit_name(&self) -> &str {
-        &self.audit
-    }
-
-    /// The name of the outbox.
-    #[must_use]
-    pub fn outbox_name(&self) -> &str {
-        &self.outbox
-    }
-
-    /// The name of the table of steps.
-    #[must_use]
-    pub fn steps_name(&self) -> &str {
-        &self.steps
-    }
-
-    /// The name of the table of reports.
-    #[must_use]
-    pub fn reports_name(&self) -> &str {
-        &self.reports
-    }
-
-    /// The name of the table of consumers.
-    #[must_use]
-    pub fn consumers_name(&self) -> &str {
-        &self.consumers
-    }
-
-    /// The name of the ledger of migrations.
-    #[must_use]
-    pub fn migrations_name(&self) -> &str {
-        &self.migrations
-    }
-
-    /// Checks every name.
+    /// Checks the names. The inbox does this itself before it sends any statement.
     ///
     /// # Errors
     ///
-    /// [`InvalidTableNames`] lists all that cannot be used. No statement is sent before this has passed.
+    /// Returns an error if a name is not allowed, or if two tables have the same name.
     pub fn check(&self) -> Result<(), InvalidTableNames> {
-        let mut problems = Vec::new();
-        let tables = self.all();
-        for (role, name) in self
-            .schema
+        let (schema, prefix) = (self.schema.as_deref(), self.prefix.as_deref());
+        let processed = self.name(TableKind::Processed);
+        let of_schema = schema.and_then(|name| problem_of("schema name", name, Self::MAX_BYTES));
+        let of_tables = prefix
+            .and_then(|prefix| problem_of("table prefix", prefix, MAX_PREFIX_BYTES))
+            .or_else(|| problem_of("table name", processed, Self::MAX_BYTES));
+        // SQLite, and MySQL on some systems, ignore the case of table names.
+        let namesakes = self
+            .names
             .iter()
-            .map(|schema| ("schema", schema.as_str()))
-            .chain(tables)
-        {
-            if let Some(problem) = problem_of(name) {
-                problems.push(format!(
-                    "the {role} name {name:?} cannot be used: {problem}"
-                ));
-            }
-        }
-        for (position, (role, name)) in tables.iter().enumerate() {
-            for (other_role, other) in tables.iter().skip(position + 1) {
-                // SQLite and MySQL (on some systems) compare table names without regard to case.
-                if name.eq_ignore_ascii_case(other) {
-                    problems.push(format!(
-                        "the {role} and the {other_role} are both named {name:?}"
-                    ));
-                }
-            }
-        }
+            .filter(|name| name.eq_ignore_ascii_case(processed));
+        let clash = (namesakes.count() > 1)
+            .then(|| format!("the table of claims and another table are both named {processed:?}"));
+        let problems = Vec::from_iter([of_schema, of_tables, clash].into_iter().flatten());
         if problems.is_empty() {
             Ok(())
         } else {
             Err(InvalidTableNames(problems))
         }
     }
-
-    /// What each table is, and its name.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn all(&self) -> [(&'static str, &str); 11] {
-        [
-            ("table of claims", self.processed.as_str()),
-            ("table of dead letters", self.dead_letters.as_str()),
-            ("table of attempts", self.attempts.as_str()),
-            ("table of stored messages", self.messages.as_str()),
-            ("table of locks", self.locks.as_str()),
-            ("audit table", self.audit.as_str()),
-            ("outbox", self.outbox.as_str()),
-            ("table of steps", self.steps.as_str()),
-            ("table of reports", self.reports.as_str()),
-            ("table of consumers", self.consumers.as_str()),
-            ("ledger of migrations", self.migrations.as_str()),
-        ]
-    }
 }
 
-/// Quotes a table name, with the configured schema if there is one.
-#[must_use]
-pub fn as_configured<Db: Database>(tables: &Tables, name: &str) -> String {
-    match tables.schema_name() {
-        Some(schema) => format!("{}.{}", Db::quoted(schema), Db::quoted(name)),
-        None => Db::quoted(name),
-    }
-}
-
-fn problem_of(name: &str) -> Option<String> {
-    if name.trim().is_empty() {
-        return Some("it is empty".to_owned());
-    }
-    if name.len() > Tables::MAX_BYTES {
-        return Some(format!(
-            "it has {} bytes, at most {} are allowed",
-            name.len(),
-            Tables::MAX_BYTES
-        ));
-    }
-    name.chars()
-        .find(|c| c.is_control() || matches!(c, '"' | '\'' | '`' | ';' | '\\' | '[' | ']'))
-        .map(|c| format!("it contains {c:?}"))
+fn problem_of(role: &str, name: &str, max_bytes: usize) -> Option<String> {
+    let is_forbidden =
+        |c: &char| c.is_control() || matches!(c, '"' | '\'' | '`' | ';' | '\\' | '[' | ']');
+    let reason = if name.trim().is_empty() {
+        "it is empty".to_owned()
+    } else if name.len() > max_bytes {
+        format!(
+            "it has {} bytes, at most {max_bytes} are allowed",
+            name.len()
+        )
+    } else {
+        format!("it contains {:?}", name.chars().find(is_forbidden)?)
+    };
+    Some(format!("the {role} {name:?} cannot be used: {reason}"))
 }
 
 /// Names that cannot be used.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.join("; "))]
 pub struct InvalidTableNames(Vec<String>);
 
 crate::debug_in_words!(InvalidTableNames);
@@ -325,14 +198,6 @@ impl InvalidTableNames {
         &self.0
     }
 }
-
-impl std::fmt::Display for InvalidTableNames {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0.join("; "))
-    }
-}
-
-impl std::error::Error for InvalidTableNames {}
 
 #[cfg(test)]
 mod tests {
@@ -367,10 +232,23 @@ mod tests {
     }
 
     #[test]
+    fn a_prefix_names_every_table_and_leaves_room_for_the_longest_name() {
+        let tables = Tables::default().prefix(&"p".repeat(MAX_PREFIX_BYTES));
+        assert!(tables.check().is_ok());
+        for &kind in TableKind::ALL {
+            let name = tables.name(kind);
+            assert!(name.ends_with(kind.names().1) && name.len() <= Tables::MAX_BYTES);
+        }
+        for prefix in ["a;b", &"p".repeat(MAX_PREFIX_BYTES + 1)] {
+            let problems = Tables::default().prefix(prefix).check().unwrap_err();
+            assert_eq!(problems.problems().len(), 1, "{prefix}");
+        }
+    }
+
+    #[test]
     fn tables_of_one_name_are_refused() {
         let problems = Tables::default()
-            .processed("Inbox")
-            .attempts("inbox")
+            .processed("Inbox_Attempts")
             .check()
             .unwrap_err();
         assert!(problems.to_string().contains("both named"), "{problems}");

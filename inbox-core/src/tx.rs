@@ -57,7 +57,7 @@ impl<Db: Database> Tx<Db> {
     ///
     /// What the pool or the database answers.
     pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
-        let target = Arc::new(Target::of::<Db>(&Tables::default()));
+        let target = Arc::new(Target::new::<Db>(&Tables::default()));
         // Until BEGIN is answered, the driver knows of nothing to roll back.
         let mut tx = Self::new(pool.acquire().await?, OnDrop::Close, target);
         Db::TransactionManager::begin(&mut tx.conn, None).await?;

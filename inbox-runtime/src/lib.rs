@@ -141,7 +141,7 @@ pub use inbox_core::__private;
 #[doc(inline)]
 pub use inbox_core::{
     Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, InvalidTableNames,
-    MessageId, Publish, Response, State, Steps, Tables, Tx,
+    MessageId, Publish, Response, State, Steps, TableKind, Tables, Tx,
 };
 
 /// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and test it with

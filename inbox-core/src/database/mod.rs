@@ -12,6 +12,8 @@ mod sqlite;
 use errors::ErrorClass;
 use outbox::OutboxRow;
 
+use crate::tables::{TableKind, Tables};
+
 /// A database that handlers can run on: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
 ///
 /// Use it as a bound in code that is generic over [`Tx`](crate::Tx). The trait is sealed.
@@ -49,6 +51,16 @@ pub trait Backend: sqlx::Database {
     #[must_use]
     fn quoted(name: &str) -> String {
         format!("\"{}\"", name.replace('"', "\"\""))
+    }
+
+    /// Quotes the name of a table, with the configured schema if there is one.
+    #[must_use]
+    fn quoted_table(tables: &Tables, table: TableKind) -> String {
+        let name = Self::quoted(tables.name(table));
+        match tables.schema_name() {
+            Some(schema) => format!("{}.{name}", Self::quoted(schema)),
+            None => name,
+        }
     }
 
     /// Inserts a row into the outbox and returns the number of rows inserted.

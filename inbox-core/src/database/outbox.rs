@@ -1,74 +1,40 @@
-//! Adds a message to the outbox. This takes no lock, so transactions that publish never wait for each other or a relay.
+//! The values of a new outbox row.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 
-use super::Database;
-use crate::message::{Envelope, MAX_ID_BYTES};
-use crate::outgoing::Target;
+use crate::message::{MAX_ID_BYTES, hex};
 
-/// The values of a new outbox row.
+/// The values of a new outbox row. Inserting it takes no lock, so transactions that publish never wait for each other.
 #[expect(
     missing_debug_implementations,
     reason = "the payload may be personal data"
 )]
-#[cfg_attr(
-    not(any(feature = "postgres", feature = "sqlite", feature = "mysql")),
-    allow(dead_code)
-)]
+#[cfg_attr(not(feature = "postgres"), allow(dead_code))]
 pub struct OutboxRow<'a> {
-    pub(super) target: &'a Target,
-    pub(super) message_id: Option<&'a str>,
-    pub(super) destination: &'a str,
-    pub(super) ordering_key: Option<&'a str>,
-    pub(super) headers: &'a str,
-    pub(super) payload: &'a [u8],
-    pub(super) delay_microseconds: Option<i64>,
+    /// The quoted name of the outbox.
+    pub(crate) table: &'a str,
+    /// The channel to notify, on PostgreSQL.
+    pub(crate) channel: Option<String>,
+    pub(crate) message_id: Option<&'a str>,
+    pub(crate) destination: &'a str,
+    pub(crate) ordering_key: Option<&'a str>,
+    pub(crate) headers: &'a str,
+    pub(crate) payload: &'a [u8],
+    pub(crate) delay_microseconds: Option<i64>,
 }
 
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 impl OutboxRow<'_> {
-    /// Returns the INSERT, given five parameter markers and the expression for the due time of a delayed row.
-    pub(super) fn insert_sql(&self, parameters: &str, due: &str) -> String {
-        let (status, due) = match self.delay_microseconds {
-            Some(_) => ("delayed", due),
-            None => ("pending", "NULL"),
-        };
+    /// Returns the INSERT, given the SQL for its values. The last one is the due time, or NULL without a delay.
+    pub(super) fn insert_sql(&self, values: &str) -> String {
+        let status = self.delay_microseconds.map_or("pending", |_| "delayed");
         format!(
-            "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, status, next_attempt_at) \
-             VALUES ({parameters}, '{status}', {due})",
-            self.target.outbox.quoted,
+            "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, next_attempt_at, status) \
+             VALUES ({values}, '{status}')",
+            self.table,
         )
-    }
-}
-
-pub(crate) async fn insert<Db: Database>(
-    conn: &mut Db::Connection,
-    target: &Target,
-    destination: &str,
-    envelope: &Envelope,
-    delay: Duration,
-) -> sqlx::Result<()> {
-    let is_delayed = !delay.is_zero();
-    // A reminder for next week must not block the messages that are published until then.
-    let key = envelope.key.as_deref().filter(|_| !is_delayed);
-    let (key, headers) = (key.map(storable_key), envelope.to_document());
-    let row = OutboxRow {
-        target,
-        message_id: envelope.id.as_deref(),
-        destination,
-        ordering_key: key.as_deref(),
-        headers: &headers,
-        payload: &envelope.payload,
-        delay_microseconds: is_delayed.then(|| delay.as_micros().try_into().unwrap_or(i64::MAX)),
-    };
-    match Db::insert_outbox_row(conn, &row).await? {
-        1 => Ok(()),
-        _ => Err(sqlx::Error::Protocol(
-            "the message was not written to the outbox (a trigger on the table?)".to_owned(),
-        )),
     }
 }
 
@@ -85,11 +51,4 @@ pub fn storable_key(key: &str) -> Cow<'_, str> {
 #[must_use]
 pub fn channel(table: &str) -> String {
     format!("inbox_{}", hex(&Sha256::digest(table)[..8]))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
 }

@@ -3,7 +3,7 @@
 use sqlx::{AssertSqlSafe, PgConnection, Postgres};
 
 use super::errors::{self, ErrorClass};
-use super::outbox::{OutboxRow, channel};
+use super::outbox::OutboxRow;
 use super::{Backend, Database};
 
 impl Database for Postgres {}
@@ -14,25 +14,17 @@ impl Backend for Postgres {
     }
 
     async fn insert_outbox_row(conn: &mut PgConnection, row: &OutboxRow<'_>) -> sqlx::Result<u64> {
-        let mut sql = row.insert_sql(
-            "$1, $2, $3, $4, $5",
-            "now() + $6 * interval '1 microsecond'",
-        );
-        if row.target.notifies {
-            sql += &format!(
-                " RETURNING pg_notify('{}', '')",
-                channel(&row.target.outbox.plain)
-            );
+        let mut sql = row.insert_sql("$1, $2, $3, $4, $5, now() + $6 * interval '1 microsecond'");
+        if let Some(channel) = &row.channel {
+            sql += &format!(" RETURNING pg_notify('{channel}', '')");
         }
-        let mut insert = sqlx::query(AssertSqlSafe(sql))
+        let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id)
             .bind(row.destination)
             .bind(row.ordering_key)
             .bind(row.headers)
-            .bind(row.payload);
-        if let Some(microseconds) = row.delay_microseconds {
-            insert = insert.bind(microseconds);
-        }
+            .bind(row.payload)
+            .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }
 }

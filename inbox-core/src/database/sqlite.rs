@@ -27,17 +27,17 @@ impl Backend for Sqlite {
         conn: &mut SqliteConnection,
         row: &OutboxRow<'_>,
     ) -> sqlx::Result<u64> {
-        let due = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6))";
-        let sql = row.insert_sql("$1, $2, $3, $4, $5", due);
-        let mut insert = sqlx::query(AssertSqlSafe(sql))
+        let sql = row.insert_sql(
+            "$1, $2, $3, $4, $5, \
+             iif($6 IS NULL, NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)))",
+        );
+        let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id)
             .bind(row.destination)
             .bind(row.ordering_key)
             .bind(row.headers)
-            .bind(row.payload);
-        if let Some(microseconds) = row.delay_microseconds {
-            insert = insert.bind(microseconds);
-        }
+            .bind(row.payload)
+            .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }
 }

@@ -1,14 +1,13 @@
 //! Extractors: the parameters of a handler that follow its transaction.
 
 use std::any::type_name;
-use std::fmt::Write as _;
 
 use sha2::{Digest as _, Sha256};
 
 use super::incoming::Incoming;
 use super::outcome::ExtractError;
 use super::state::{Requirements, SharedState};
-use crate::message::{Envelope, Headers, MessageId};
+use crate::message::{Envelope, Headers, MessageId, hex};
 
 /// A type that a handler can take as a parameter behind the transaction.
 ///
@@ -131,12 +130,7 @@ impl IdempotencyKey {
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
         }
-        hash.finalize()
-            .iter()
-            .fold(String::with_capacity(64), |mut key, byte| {
-                let _ = write!(key, "{byte:02x}");
-                key
-            })
+        hex(&hash.finalize())
     }
 }
 

@@ -23,4 +23,4 @@ pub use outcome::{CallError, DecodeError, ExtractError, HandlerOutcome, IntoHand
 pub use registration::{HandlerOn, Rejected, SameDatabase};
 pub use spec::{BatchLimits, HandlerSpec, Mode, OnDeadLetter, RetryDelays};
 pub use state::{Requirements, SharedState, StateMap, StateRequirement};
-pub use steps::{StepRequest, StepResult, Steps, StepsTx};
+pub use steps::{StepRequest, StepResult, Steps, StepsTx, lend_tx, worker_steps};

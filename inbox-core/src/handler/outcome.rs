@@ -1,15 +1,13 @@
 //! How a call of a handler can end.
 
-use std::error::Error;
-use std::fmt;
-
 use super::state::Requirements;
 use crate::error::{BoxError, HandlerError};
 use crate::message::{Response, without_values};
 
 /// A payload that could not be decoded.
-#[derive(Debug)]
-pub struct DecodeError(BoxError);
+#[derive(Debug, thiserror::Error)]
+#[error("the payload cannot be decoded: {0}")]
+pub struct DecodeError(#[source] BoxError);
 
 impl DecodeError {
     /// Wraps the decoder's error. Its text is logged, so it should not quote the payload; from a `serde_json::Error`
@@ -23,38 +21,15 @@ impl DecodeError {
     }
 }
 
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the payload cannot be decoded: {}", self.0)
-    }
-}
-
-impl Error for DecodeError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&*self.0)
-    }
-}
-
 /// A handler argument that could not be provided: a fault of the configuration, never of the message.
-#[derive(Debug)]
-pub struct ExtractError(BoxError);
+#[derive(Debug, thiserror::Error)]
+#[error("a handler argument cannot be provided: {0}")]
+pub struct ExtractError(#[source] BoxError);
 
 impl ExtractError {
     /// Wraps what went wrong.
     pub fn new(source: impl Into<BoxError>) -> Self {
         Self(source.into())
-    }
-}
-
-impl fmt::Display for ExtractError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a handler argument cannot be provided: {}", self.0)
-    }
-}
-
-impl Error for ExtractError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&*self.0)
     }
 }
 

@@ -142,7 +142,7 @@ impl<Db: Database> Steps<Db> {
     pub async fn begin(self) -> StepsTx<Db> {
         match self.link {
             Link::Worker(worker) => ask(&worker, StepRequest::Begin).await,
-            Link::Test(tx) => StepsTx::new(tx.lock_owned().await),
+            Link::Test(tx) => lend_tx(tx.lock_owned().await),
         }
     }
 
@@ -164,15 +164,7 @@ impl<Db: Database> Steps<Db> {
             IdempotencyKey::new("test", "test"),
             Link::Test(Arc::clone(&tx)),
         );
-        (steps, async { StepsTx::new(tx.lock_owned().await) })
-    }
-
-    /// Steps whose requests go to whoever has the receiver.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_worker(key: IdempotencyKey) -> (Self, mpsc::UnboundedReceiver<StepRequest<Db>>) {
-        let (worker, requests) = mpsc::unbounded_channel();
-        (Self::new(key, Link::Worker(worker)), requests)
+        (steps, async { lend_tx(tx.lock_owned().await) })
     }
 
     fn new(key: IdempotencyKey, link: Link<Db>) -> Self {
@@ -253,6 +245,22 @@ impl<Db: Database> Steps<Db> {
     }
 }
 
+/// Creates the [`Steps`] of one attempt, and the receiver for its requests.
+#[must_use]
+pub fn worker_steps<Db: Database>(
+    key: IdempotencyKey,
+) -> (Steps<Db>, mpsc::UnboundedReceiver<StepRequest<Db>>) {
+    let (worker, requests) = mpsc::unbounded_channel();
+    (Steps::new(key, Link::Worker(worker)), requests)
+}
+
+/// Lends the transaction behind `guard` to a handler, until the result is dropped.
+pub fn lend_tx<Db: Database>(
+    guard: impl DerefMut<Target = Tx<Db>> + Send + 'static,
+) -> StepsTx<Db> {
+    StepsTx(Box::new(guard))
+}
+
 /// Never returns if the worker gives no reply.
 async fn ask<Db: Database, T>(
     worker: &mpsc::UnboundedSender<StepRequest<Db>>,
@@ -304,14 +312,6 @@ impl<Db: Database> fmt::Debug for Steps<Db> {
 
 /// The transaction of a handler with [`Steps`]. Dereferences to [`Tx`], so `&mut *tx` is an executor.
 pub struct StepsTx<Db: Database>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
-
-impl<Db: Database> StepsTx<Db> {
-    /// Lends what `guard` leads to, until this is dropped.
-    #[doc(hidden)]
-    pub fn new(guard: impl DerefMut<Target = Tx<Db>> + Send + 'static) -> Self {
-        Self(Box::new(guard))
-    }
-}
 
 impl<Db: Database> Deref for StepsTx<Db> {
     type Target = Tx<Db>;

@@ -1,12 +1,13 @@
 //! Reads the id, the type and the ordering key from an envelope.
 
 use std::borrow::Cow;
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use sha2::{Digest as _, Sha256};
 
 use super::envelope::{Envelope, UnreadablePayload};
 use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
+use super::payload_hash::hex;
 use super::place::{IdFrom, IdSource, OrderBy};
 use super::pointer::{self, Found};
 use super::{cloud_event, encoding};
@@ -177,11 +178,7 @@ impl Envelope {
         let mut joined = format!("{}:{source}:{id}", source.len());
         // The standard sets no limit, and the sources of cloud services are long.
         if scope.map_or(0, |scope| scope.len() + 1) + joined.len() > MAX_ID_BYTES {
-            let digest = Sha256::digest(&joined);
-            joined = "sha256:".to_owned();
-            for byte in digest {
-                let _ = write!(joined, "{byte:02x}");
-            }
+            joined = format!("sha256:{}", hex(&Sha256::digest(&joined)));
         }
         Ok(Some(joined))
     }

@@ -30,5 +30,6 @@ pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
 pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
+pub(crate) use payload_hash::hex;
 pub use place::{IdFrom, IdSource, NotBefore, OrderBy, broker_side_identifier};
 pub use response::Response;

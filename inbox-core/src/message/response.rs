@@ -88,30 +88,6 @@ impl Response {
              characters"
         ))
     }
-
-    /// The status, a line for each header, an empty line, the body. Claims keep this form, so it must not change.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn to_stored(&self) -> Vec<u8> {
-        let mut stored = self.status.to_string().into_bytes();
-        for (name, value) in self.headers.iter() {
-            stored.extend([b"\n", name.as_bytes(), b":", value].concat());
-        }
-        [&stored[..], b"\n\n", &self.body].concat()
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn from_stored(stored: &[u8]) -> Option<Self> {
-        let end = stored.windows(2).position(|pair| pair == b"\n\n")?;
-        let mut lines = stored[..end].split(|byte| *byte == b'\n');
-        let mut response = Self::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);
-        for line in lines {
-            let mut parts = line.splitn(2, |byte| *byte == b':');
-            response = response.header(str::from_utf8(parts.next()?).ok()?, parts.next()?.to_vec());
-        }
-        Some(response.body(stored[end + 2..].to_vec()))
-    }
 }
 
 impl fmt::Debug for Response {

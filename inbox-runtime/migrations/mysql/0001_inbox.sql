@@ -98,7 +98,6 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 -- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        VARBINARY(255) NOT NULL,
-    messages_table  VARBINARY(255) NOT NULL,
     actor           TEXT NOT NULL,
     action          TEXT NOT NULL,
     result          TEXT,
@@ -108,7 +107,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     replay_filter   LONGTEXT,
     replay_messages BIGINT,
     replay_position BIGINT,
-    PRIMARY KEY (audit_id, messages_table),
+    PRIMARY KEY (audit_id),
     KEY inbox_audit_started_at (started_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

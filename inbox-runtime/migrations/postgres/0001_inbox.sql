@@ -99,7 +99,6 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 -- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        text COLLATE "C" NOT NULL,
-    messages_table  text COLLATE "C" NOT NULL,
     actor           text NOT NULL,
     action          text NOT NULL,
     result          text,
@@ -109,7 +108,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     replay_filter   text,
     replay_messages bigint,
     replay_position bigint,
-    PRIMARY KEY (audit_id, messages_table)
+    PRIMARY KEY (audit_id)
 );
 
 CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);

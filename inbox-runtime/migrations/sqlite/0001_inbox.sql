@@ -97,7 +97,6 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 -- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        TEXT NOT NULL,
-    messages_table  TEXT NOT NULL,
     actor           TEXT NOT NULL,
     action          TEXT NOT NULL,
     result          TEXT,
@@ -107,7 +106,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     replay_filter   TEXT,
     replay_messages INTEGER,
     replay_position INTEGER,
-    PRIMARY KEY (audit_id, messages_table)
+    PRIMARY KEY (audit_id)
 );
 
 CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);

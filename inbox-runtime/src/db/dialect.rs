@@ -2,10 +2,9 @@
 
 use std::fmt;
 
-use inbox_core::Tables;
-
 use super::driver::Driver;
 use super::sql::SharedSql;
+use super::tables::TableNames;
 
 /// How a database spells the SQL that all of them share.
 pub(crate) trait Dialect: Driver + inbox_core::Database {
@@ -30,6 +29,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 
+    /// Whether further statements can be appended to the text that begins a transaction.
+    const CAN_EXTEND_BEGIN: bool = false;
+
     /// The names of the tables.
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
@@ -39,12 +41,6 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether a pooler may give each transaction another session of the server.
     fn is_behind_pooler(_statements: &Self::Statements) -> bool {
         false
-    }
-
-    /// A text as a literal, if statements that carry their values can follow BEGIN in its round trip.
-    #[must_use]
-    fn literal_behind_begin(_text: &str) -> Option<String> {
-        None
     }
 
     /// The current time plus so many microseconds.
@@ -70,44 +66,6 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     fn on_conflict(_table: &str, key: &str, changes: &[(&str, &str)], condition: &str) -> String {
         let changes = list(changes, |(column, value)| format!("{column} = {value}"));
         format!("ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {condition}")
-    }
-}
-
-/// The tables, quoted and with their schema, so that no setting of a session can redirect a statement.
-#[derive(Debug)]
-pub(crate) struct TableNames {
-    pub(super) processed: String,
-    pub(super) attempts: String,
-    pub(super) dead_letters: String,
-    pub(super) messages: String,
-    pub(super) locks: String,
-    pub(super) audit: String,
-    pub(super) outbox: String,
-    pub(super) steps: String,
-    pub(super) reports: String,
-    pub(super) consumers: String,
-    /// Plain names, as values.
-    pub(super) schema: String,
-    pub(super) plain: Tables,
-}
-
-impl TableNames {
-    pub(super) fn new<Db: Dialect>(tables: &Tables, schema: &str) -> Self {
-        let qualified = |name| format!("{}.{}", Db::quoted(schema), Db::quoted(name));
-        Self {
-            processed: qualified(tables.processed_name()),
-            attempts: qualified(tables.attempts_name()),
-            dead_letters: qualified(tables.dead_letters_name()),
-            messages: qualified(tables.messages_name()),
-            locks: qualified(tables.locks_name()),
-            audit: qualified(tables.audit_name()),
-            outbox: qualified(tables.outbox_name()),
-            steps: qualified(tables.steps_name()),
-            reports: qualified(tables.reports_name()),
-            consumers: qualified(tables.consumers_name()),
-            schema: schema.to_owned(),
-            plain: tables.clone(),
-        }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Runs the published SQL files with the table names that the user chose.
 
-use inbox_core::__private::as_configured;
-use inbox_core::Tables;
+use inbox_core::{TableKind, Tables};
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{AssertSqlSafe, SqlSafeStr as _};
 
@@ -51,13 +50,13 @@ pub(crate) fn migrations<'a, Db: Dialect>(
     let published = Tables::default();
     // The name of an index is that of its table and a suffix.
     let rename = move |word: &str| {
-        let mut names = published.all().into_iter().zip(tables.all());
-        names.find_map(
-            |((_, published), (_, chosen))| match word.strip_prefix(published)? {
-                "" => Some(as_configured::<Db>(tables, chosen)),
+        TableKind::ALL.iter().find_map(|&kind| {
+            let chosen = tables.name(kind);
+            match word.strip_prefix(published.name(kind))? {
+                "" => Some(Db::quoted_table(tables, kind)),
                 suffix => Some(Db::quoted(&format!("{chosen}{suffix}"))),
-            },
-        )
+            }
+        })
     };
     let files = files.iter().map(move |sql| replace_words(sql, &rename));
     MIGRATIONS.into_iter().zip(files)
@@ -71,7 +70,7 @@ pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {
         Migration::new(version, name.into(), MigrationType::Simple, sql, false)
     });
     let mut migrator = Migrator::with_migrations(migrations.collect());
-    migrator.dangerous_set_table_name(as_configured::<Db>(tables, tables.migrations_name()));
+    migrator.dangerous_set_table_name(Db::quoted_table(tables, TableKind::Migrations));
     if let Some(schema) = tables.schema_name() {
         migrator.create_schema(Db::quoted(schema));
     }

@@ -20,7 +20,7 @@
 //! | `filter`, `audit` | what an operator selects; the log of their changes |
 //! | `reports`, `statistics` | what inboxes tell operators; how large the tables are |
 //! | `testing` | what the testing kit reads, and its clock |
-//! | `dialect`, `driver`, `time` | how shared SQL is spelled, sent and read |
+//! | `dialect`, `driver`, `sql`, `tables`, `time` | how shared SQL is spelled, sent and read |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
@@ -61,6 +61,7 @@ mod sqlite;
 mod statistics;
 mod steps;
 mod stored;
+mod tables;
 mod testing;
 mod time;
 mod worker_session;

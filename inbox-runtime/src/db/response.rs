@@ -1,4 +1,4 @@
-//! The answer to a client is a column of its claim, so the two are committed and purged together.
+//! The response to a client is a column of its claim, so the two are committed and purged together.
 
 use inbox_core::Response;
 
@@ -12,7 +12,7 @@ pub(super) async fn store<Db: Dialect>(
     statements: &Db::Statements,
     done: &super::commit::CommitRequest<'_>,
 ) -> sqlx::Result<()> {
-    let (Some(response), [key]) = (done.response.map(Response::to_stored), done.keys) else {
+    let (Some(response), [key]) = (done.response.map(encode), done.keys) else {
         return Ok(());
     };
     let processed = &Db::table_names(statements).processed;
@@ -32,5 +32,25 @@ pub(crate) async fn load<Db: Dialect>(
     let select = key.query::<Db>(format!("SELECT response FROM {processed} WHERE {BY_KEY}"));
     // Planned each time, because the table grows from nothing.
     let stored = select.uncached().one(conn).await?.optional_bytes(0)?;
-    Ok(stored.and_then(|stored| Response::from_stored(&stored)))
+    Ok(stored.and_then(|stored| decode(&stored)))
+}
+
+/// Returns the stored form: the status, a line for each header, an empty line and the body. It must not change.
+pub(super) fn encode(response: &Response) -> Vec<u8> {
+    let mut stored = response.status.to_string().into_bytes();
+    for (name, value) in response.headers.iter() {
+        stored.extend([b"\n", name.as_bytes(), b":", value].concat());
+    }
+    [&stored[..], b"\n\n", &response.body].concat()
+}
+
+fn decode(stored: &[u8]) -> Option<Response> {
+    let end = stored.windows(2).position(|pair| pair == b"\n\n")?;
+    let mut lines = stored[..end].split(|byte| *byte == b'\n');
+    let mut response = Response::new(str::from_utf8(lines.next()?).ok()?.parse().ok()?);
+    for line in lines {
+        let mut parts = line.splitn(2, |byte| *byte == b':');
+        response = response.header(str::from_utf8(parts.next()?).ok()?, parts.next()?.to_vec());
+    }
+    Some(response.body(stored[end + 2..].to_vec()))
 }

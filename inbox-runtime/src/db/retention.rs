@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::dialect::{Dialect, TableNames};
+use super::dialect::Dialect;
 use super::driver::one_row;
+use super::tables::TableNames;
 use super::time::moment;
 
 /// How long a batch waits for a lock: whoever holds it has more important things to do.

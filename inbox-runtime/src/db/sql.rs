@@ -1,6 +1,6 @@
 //! Loads the statements in the crate's `sql` folder, whose README describes the format.
 
-use super::dialect::TableNames;
+use super::tables::TableNames;
 
 /// Includes all statements of one database as one text.
 macro_rules! sql_files {

@@ -4,11 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use inbox_core::TableKind;
+
 use super::claim::{BY_KEY, ClaimKey};
-use super::dialect::{Dialect, TableNames, age, count_up_to};
+use super::dialect::{Dialect, age, count_up_to};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
 use super::retention::{PurgeTarget, is_needed};
+use super::tables::TableNames;
 use super::time::microseconds;
 
 /// Where counting stops.
@@ -111,27 +114,19 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
 
     /// Measures the tables that grow.
     pub(crate) async fn sizes(&mut self) -> sqlx::Result<Vec<TableSize>> {
-        let (tables, plain, mut sizes) = (self.tables, &self.tables.plain, Vec::new());
-        for (table, name, expiring) in [
-            (
-                &tables.processed,
-                plain.processed_name(),
-                Some(PurgeTarget::Claims),
-            ),
-            (
-                &tables.messages,
-                plain.messages_name(),
-                Some(PurgeTarget::Stored),
-            ),
-            (&tables.outbox, plain.outbox_name(), Some(PurgeTarget::Sent)),
-            (&tables.steps, plain.steps_name(), Some(PurgeTarget::Steps)),
-            (
-                &tables.attempts,
-                plain.attempts_name(),
-                Some(PurgeTarget::Attempts),
-            ),
-            (&tables.dead_letters, plain.dead_letters_name(), None),
+        let (tables, mut sizes) = (self.tables, Vec::new());
+        for (kind, expiring) in [
+            (TableKind::Processed, Some(PurgeTarget::Claims)),
+            (TableKind::Messages, Some(PurgeTarget::Stored)),
+            (TableKind::Outbox, Some(PurgeTarget::Sent)),
+            (TableKind::Steps, Some(PurgeTarget::Steps)),
+            (TableKind::Attempts, Some(PurgeTarget::Attempts)),
+            (TableKind::DeadLetters, None),
         ] {
+            let (table, name) = (
+                &Db::quoted_table(&tables.plain, kind),
+                tables.plain.name(kind),
+            );
             let oldest = expiring.map_or("NULL".to_owned(), |rows| oldest::<Db>(rows, tables));
             let found = one_row::<Db>(
                 self.conn,
@@ -139,7 +134,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
             )
             .await?;
             let size = Query::<Db>::new(Db::size_of(table))
-                .text(&*tables.schema)
+                .text(tables.plain.schema_name())
                 .text(name);
             let size = size.uncached().one(self.conn).await?;
             sizes.push(TableSize {

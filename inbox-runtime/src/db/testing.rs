@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::as_configured;
-use inbox_core::Tables;
+use inbox_core::{TableKind, Tables};
 
 use super::claim::ClaimKey;
-use super::dialect::{Dialect, TableNames, age, list};
+use super::dialect::{Dialect, age, list};
 use super::driver::{Query, one_row, run};
+use super::tables::TableNames;
 use crate::db::dead_letter::DeadLetterReason;
 
 /// The tables on one connection. Each method runs by itself, and fails with what the database answers.
@@ -50,8 +50,8 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         conn: &mut Db::Connection,
         tables: &Tables,
     ) -> sqlx::Result<()> {
-        for (_, name) in tables.all() {
-            let table = as_configured::<Db>(tables, name);
+        for &kind in TableKind::ALL {
+            let table = Db::quoted_table(tables, kind);
             run::<Db>(conn, format!("DROP TABLE IF EXISTS {table}")).await?;
         }
         Ok(())

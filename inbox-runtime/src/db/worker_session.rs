@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::{ErrorClass, OutboxName, StatementFault, Target, WorkerTx, chain};
+use inbox_core::__private::{ErrorClass, StatementFault, Target, WorkerTx, chain};
 use inbox_core::{Envelope, HandlerError, Headers, MessageId, Publisher, Response, Tx};
 use sqlx::Pool;
 
@@ -26,13 +26,9 @@ pub struct SessionConfig<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> SessionConfig<Db> {
-    /// A layout from what start-up found.
+    /// Creates the configuration from the statements that the inspection returned.
     pub(crate) fn new(statements: Db::Statements) -> Self {
-        let tables = Db::table_names(&statements);
-        let target = Arc::new(Target::new(OutboxName {
-            quoted: tables.outbox.clone(),
-            plain: tables.plain.outbox_name().to_owned(),
-        }));
+        let target = Arc::new(Target::new::<Db>(&Db::table_names(&statements).plain));
         Self {
             statements,
             target,
@@ -48,10 +44,10 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         notifies: bool,
     ) -> Self {
         self.target = Arc::new(Target {
-            outbox: self.target.outbox.clone(),
             publisher,
             notifies,
             max_payload,
+            ..Target::clone(&self.target)
         });
         self
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::{StepRequest, StepResult};
-use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, Steps, StepsTx};
+use inbox_core::__private::{StepRequest, StepResult, lend_tx, worker_steps};
+use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, StepsTx};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
@@ -42,7 +42,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         message: Incoming<'_>,
     ) -> Box<Self> {
         let key = IdempotencyKey::new(handler.consumer.as_str(), message.id().as_str());
-        let (steps, requests) = Steps::for_worker(key);
+        let (steps, requests) = worker_steps(key);
         let time_left = handler.spec.timeout;
         let decoding =
             async { State::Running(handler.function.call_with_steps(&[message], steps)) };
@@ -125,7 +125,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
             State::WaitsForTx(running, reply) => {
                 let lent = Arc::new(Mutex::new(session));
                 let tx = OwnedMutexGuard::map(Arc::clone(&lent).lock_owned().await, Session::tx);
-                let _ = reply.send(StepsTx::new(tx));
+                let _ = reply.send(lend_tx(tx));
                 let ended = supervise(cx, self.time_left, running).await;
                 let kept = "the handler has kept its transaction beyond its end, in a task or a state; nothing is committed";
                 session = Arc::into_inner(lent)

@@ -171,7 +171,7 @@ on_each_database! {
         inbox(url, "migrate", 0).await;
         inbox(url, "check", 0).await;
 
-        let (kind, names) = (url.split(':').next().unwrap(), "--prefix mine --table processed=claims");
+        let (kind, names) = (url.split(':').next().unwrap(), "--prefix mine --processed-table claims");
         Db::run(&sandbox.pool, &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await).await;
         assert_eq!(asked(url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
     }

@@ -48,9 +48,14 @@ pub(super) struct Options {
     /// What the service gave to `Tables::prefix`
     #[arg(long, global = true, env = "INBOX_PREFIX")]
     prefix: Option<String>,
-    /// Another name for one table, such as processed=claims
-    #[arg(long, global = true, env = "INBOX_TABLES", value_delimiter = ',', value_name = "ROLE=NAME", value_parser = renaming)]
-    table: Vec<(Rename, String)>,
+    /// What the service gave to `Tables::processed`
+    #[arg(
+        long,
+        global = true,
+        env = "INBOX_PROCESSED_TABLE",
+        value_name = "NAME"
+    )]
+    processed_table: Option<String>,
     /// Connect through a pooler in transaction mode
     #[arg(long, global = true)]
     pub(super) behind_pooler: bool,
@@ -64,9 +69,7 @@ impl Options {
             .as_deref()
             .into_iter()
             .fold(tables, Tables::prefix);
-        self.table.iter().fold(tables, |tables, (rename, name)| {
-            rename(tables, name.clone())
-        })
+        self.processed_table.iter().fold(tables, Tables::processed)
     }
 }
 
@@ -362,34 +365,6 @@ fn time(text: &str) -> Result<SystemTime, &'static str> {
     time.or(Err(
         "write it with its zone, as in 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
     ))
-}
-
-type Rename = fn(Tables, String) -> Tables;
-
-fn renaming(text: &str) -> Result<(Rename, String), String> {
-    const ROLES: [(&str, Rename); 11] = [
-        ("processed", Tables::processed),
-        ("dead_letters", Tables::dead_letters),
-        ("attempts", Tables::attempts),
-        ("messages", Tables::messages),
-        ("locks", Tables::locks),
-        ("audit", Tables::audit),
-        ("outbox", Tables::outbox),
-        ("steps", Tables::steps),
-        ("reports", Tables::reports),
-        ("consumers", Tables::consumers),
-        ("migrations", Tables::migrations),
-    ];
-    let found = text.split_once('=').and_then(|(role, name)| {
-        let (_, rename) = ROLES.into_iter().find(|(known, _)| *known == role)?;
-        Some((rename, name.to_owned()))
-    });
-    found.ok_or_else(|| {
-        format!(
-            "write ROLE=NAME; the roles are {}",
-            ROLES.map(|(role, _)| role).join(", ")
-        )
-    })
 }
 
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {

@@ -6,8 +6,9 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use sqlx::MySql;
 
-use crate::db::dialect::{Dialect, Hex, TableNames, list};
+use crate::db::dialect::{Dialect, Hex, list};
 use crate::db::sql::{RowwiseSql, SharedSql, sql_files, templates};
+use crate::db::tables::TableNames;
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = sql_files!("mysql");

@@ -10,12 +10,12 @@ use super::baseline::Baseline;
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::session::Xid;
-use crate::db::dialect::TableNames;
 use crate::db::driver::{QueryResults, one_row, run};
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::session::{Sessions as _, TransactionOptions};
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::tables::TableNames;
 
 /// Below this a message may well be larger than what a dead letter can store.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;

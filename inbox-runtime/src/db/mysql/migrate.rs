@@ -1,7 +1,7 @@
 //! Creates or upgrades the tables on MariaDB and MySQL, where each statement commits by itself.
 
 use inbox_core::__private::Backend as _;
-use inbox_core::Tables;
+use inbox_core::{TableKind, Tables};
 use sqlx::migrate::MigrateError;
 use sqlx::{MySql, MySqlConnection};
 
@@ -22,7 +22,7 @@ pub(super) async fn migrate(
     tables.check()?;
     let database = resolve_database(conn, tables).await?;
     let database = database.ok_or(MigrationError::NoDatabase)?;
-    let ledger = [&database, tables.migrations_name()]
+    let ledger = [&database, tables.name(TableKind::Migrations)]
         .map(MySql::quoted)
         .join(".");
     // The migrator's own lock does not hold on MariaDB.
@@ -48,7 +48,9 @@ async fn migrate_locked(
     let find_ledger = Query::<MySql>::new(
         "SELECT 1 FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2",
     );
-    let find_ledger = find_ledger.text(database).text(tables.migrations_name());
+    let find_ledger = find_ledger
+        .text(database)
+        .text(tables.name(TableKind::Migrations));
     if find_ledger.optional(conn).await?.is_some() {
         // A crash leaves a migration half done. All of ours can be run again.
         run::<MySql>(conn, format!("DELETE FROM {ledger} WHERE success = FALSE")).await?;

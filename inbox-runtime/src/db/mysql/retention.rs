@@ -3,11 +3,12 @@
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
-use crate::db::dialect::{TableNames, list};
+use crate::db::dialect::list;
 use crate::db::driver::{Query, QueryResults, Row, one_row, run};
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_needed,
 };
+use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
 
 /// How many keys one DELETE names.

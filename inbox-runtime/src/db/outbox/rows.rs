@@ -9,6 +9,9 @@ use crate::db::lock::{lock, locking};
 /// How many lines one statement reads. SQLite joins no more than 500 SELECTs.
 const KEYS_PER_QUERY: usize = 64;
 
+/// The name of the lock that a relay holds during a round.
+const LOCK: &str = "relay";
+
 /// Why a message is still in the outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -50,8 +53,7 @@ pub(crate) struct RoundBegin {
 impl RoundBegin {
     /// From the text that begins any transaction.
     pub(crate) fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
-        let name = Db::literal_behind_begin(&lock_name::<Db>(statements));
-        let lock = name.map(|name| locking::<Db>(statements, &name));
+        let lock = Db::CAN_EXTEND_BEGIN.then(|| locking::<Db>(statements, &format!("'{LOCK}'")));
         // The statistics of a queue are always stale.
         let text = [&[begin], Db::BY_INDEX, lock.as_deref().as_slice()].concat();
         Self {
@@ -59,13 +61,6 @@ impl RoundBegin {
             locks: lock.is_some(),
         }
     }
-}
-
-fn lock_name<Db: Dialect>(statements: &Db::Statements) -> String {
-    format!(
-        "relay of {}",
-        Db::table_names(statements).plain.outbox_name()
-    )
 }
 
 /// The outbox. Methods run in the open transaction unless they say otherwise.
@@ -92,8 +87,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
 
     /// Takes the lock under which lines change. A relay holds it while it sends, so that no other sends the same.
     pub(crate) async fn lock(&mut self) -> sqlx::Result<()> {
-        let name = lock_name::<Db>(self.statements);
-        lock::<Db>(self.conn, self.statements, &name).await
+        lock::<Db>(self.conn, self.statements, LOCK).await
     }
 
     /// Runs a SELECT for each key, whose parameter `select` is given. Sorts the rows by their first column, the id.

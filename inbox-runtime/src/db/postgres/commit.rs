@@ -17,6 +17,7 @@ use crate::db::claim::{ClaimKey, Claims, NextClaimed, not_withdrawn};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
 use crate::db::dialect::Hex;
 use crate::db::driver::{garbled, run, uneven_depth};
+use crate::db::response::encode;
 
 /// COMMIT runs the query of a cursor that is to outlive it, and rolls back if that fails. `concat` keeps this one from
 /// failing when it is planned.
@@ -49,7 +50,7 @@ impl Committing for Postgres {
         push_forget_failures(&mut pipeline, done, &ctids);
         // Last, because it moves the claim away from its ctid.
         if let Some(response) = done.response {
-            let (claim, response) = (text(ctids.trim()), response.to_stored());
+            let (claim, response) = (text(ctids.trim()), encode(response));
             pipeline.execute(
                 Prepared::Response,
                 format_args!("{claim},'{}'", Hex(&response)),

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use sqlx::Postgres;
 
-use super::literals;
-use crate::db::dialect::{Dialect, TableNames};
+use crate::db::dialect::Dialect;
 use crate::db::sql::{SharedSql, sql_files, templates};
+use crate::db::tables::TableNames;
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = sql_files!("postgres");
@@ -51,6 +51,7 @@ impl Dialect for Postgres {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "now()";
+    const CAN_EXTEND_BEGIN: bool = true;
     const BY_INDEX: &[&str] = &[
         "SET LOCAL enable_seqscan = off",
         "SET LOCAL enable_bitmapscan = off",
@@ -68,10 +69,6 @@ impl Dialect for Postgres {
 
     fn is_behind_pooler(statements: &Statements) -> bool {
         statements.behind_pooler
-    }
-
-    fn literal_behind_begin(text: &str) -> Option<String> {
-        Some(literals::text(text).to_string())
     }
 
     fn size_of(_table: &str) -> String {

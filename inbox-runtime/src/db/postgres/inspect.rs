@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use inbox_core::__private::Backend as _;
-use inbox_core::Tables;
+use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
 use super::dialect::{CHECK_CONNECTION, PostgresSql, READ_ONLY, SQL_FILES, Statements};
 use super::literals::text;
 use super::pooler;
-use crate::db::dialect::{TableNames, list};
+use crate::db::dialect::list;
 use crate::db::driver::run;
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::sql::{SharedSql, SqlFiles};
+use crate::db::tables::TableNames;
 
 pub(super) async fn inspect(
     conn: &mut PgConnection,
@@ -82,7 +83,7 @@ async fn resolve_schema(conn: &mut PgConnection, tables: &Tables) -> sqlx::Resul
         "SELECT COALESCE((SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.oid = to_regclass($1)), current_schema()::text)",
     )
-    .bind(Postgres::quoted(tables.processed_name()))
+    .bind(Postgres::quoted(tables.name(TableKind::Processed)))
     .fetch_one(conn)
     .await?;
     Ok(found.unwrap_or_else(|| "public".to_owned()))

@@ -1,6 +1,7 @@
 //! Stored messages on PostgreSQL: a lease is one round trip, and so is the search for many heads.
 
 use inbox_core::__private::channel;
+use inbox_core::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
@@ -126,7 +127,7 @@ impl Notifying for Postgres {
         listener.eager_reconnect(false);
         let stored = channel(&statements.tables.messages);
         // Without its schema, which an application's transaction does not know.
-        let outbox = channel(statements.tables.plain.outbox_name());
+        let outbox = channel(statements.tables.plain.name(TableKind::Outbox));
         listener.listen_all([&*stored, &*outbox]).await?;
         on_notification(Notification::Listening);
         while let Some(notification) = listener.try_recv().await? {

@@ -3,7 +3,7 @@
 use Content::{Bytes, Id, Integer, Text, Time};
 use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
 
-use inbox_core::{ConsumerName, MAX_ID_BYTES, Tables};
+use inbox_core::{ConsumerName, MAX_ID_BYTES, TableKind, Tables};
 
 use crate::db::dead_letter::FailureText;
 
@@ -54,7 +54,7 @@ const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
 pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [ExpectedTable<'_>; 10] {
     let mut claims = ExpectedTable {
-        name: tables.processed_name(),
+        name: tables.name(TableKind::Processed),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
             ("consumer_name", CONSUMER, Always),
@@ -72,7 +72,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         claims.columns.push(("claim_nonce", Integer(8), Always));
     }
     let dead_letters = ExpectedTable {
-        name: tables.dead_letters_name(),
+        name: tables.name(TableKind::DeadLetters),
         columns: vec![
             ("id", Integer(4), WithSerial),
             ("entry_key", Bytes(32), Always),
@@ -97,7 +97,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
     let attempts = ExpectedTable {
-        name: tables.attempts_name(),
+        name: tables.name(TableKind::Attempts),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
             ("consumer_name", CONSUMER, Always),
@@ -112,7 +112,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let messages = ExpectedTable {
-        name: tables.messages_name(),
+        name: tables.name(TableKind::Messages),
         columns: vec![
             ("id", Integer(4), WithSerial),
             ("consumer_name", CONSUMER, Always),
@@ -138,17 +138,16 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let locks = ExpectedTable {
-        name: tables.locks_name(),
+        name: tables.name(TableKind::Locks),
         columns: vec![("name", Id(255), Always)],
         keys: &[&["name"]],
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
     let audit = ExpectedTable {
-        name: tables.audit_name(),
+        name: tables.name(TableKind::Audit),
         columns: vec![
             ("audit_id", Id(255), Always),
-            ("messages_table", Id(Tables::MAX_BYTES), Always),
             ("actor", NAME, Always),
             ("action", NOTE, Always),
             ("result", NOTE, Sometimes),
@@ -159,12 +158,12 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
             ("replay_messages", Integer(8), Sometimes),
             ("replay_position", Integer(8), Sometimes),
         ],
-        keys: &[&["audit_id", "messages_table"]],
+        keys: &[&["audit_id"]],
         expires_by: None,
         privileges: &[],
     };
     let outbox = ExpectedTable {
-        name: tables.outbox_name(),
+        name: tables.name(TableKind::Outbox),
         columns: vec![
             ("id", Integer(8), WithSerial),
             ("message_id", MESSAGE_ID, Always),
@@ -186,7 +185,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let steps = ExpectedTable {
-        name: tables.steps_name(),
+        name: tables.name(TableKind::Steps),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
             ("consumer_name", CONSUMER, Always),
@@ -203,7 +202,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let reports = ExpectedTable {
-        name: tables.reports_name(),
+        name: tables.name(TableKind::Reports),
         columns: vec![
             ("kind", Id(32), Always),
             ("name", Id(255), Always),
@@ -216,7 +215,7 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let consumers = ExpectedTable {
-        name: tables.consumers_name(),
+        name: tables.name(TableKind::Consumers),
         columns: vec![
             ("consumer_name", CONSUMER, Always),
             ("id_rules", Text(1 << 30), Always),

@@ -4,10 +4,10 @@ use inbox_core::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::{SQL_FILES, SqliteSql, Statements};
-use crate::db::dialect::TableNames;
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::tables::TableNames;
 
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 

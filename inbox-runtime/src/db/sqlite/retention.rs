@@ -4,11 +4,11 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
-use crate::db::dialect::TableNames;
 use crate::db::driver::Query;
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, is_needed,
 };
+use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
 
 impl Purging for Sqlite {

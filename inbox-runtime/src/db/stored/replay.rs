@@ -6,7 +6,6 @@ use std::time::SystemTime;
 use super::order::Advancing;
 use super::rows::StoredRows;
 use super::scan::{RowKey, Scan};
-use crate::db::audit::{BY_ID, by_id};
 use crate::db::dead_letter::FailureText;
 use crate::db::dialect::has_id;
 use crate::db::driver::Query;
@@ -56,16 +55,16 @@ impl Scan<'_> {
     }
 }
 
-impl<'c, Db: Advancing> StoredRows<'c, Db> {
+impl<Db: Advancing> StoredRows<'_, Db> {
     /// The record of a replay.
     pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
-            "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE {BY_ID}",
+            "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",
             Db::epoch_microseconds("started_at"),
             Db::epoch_microseconds("finished_at"),
             Db::table_names(self.statements).audit,
         );
-        let Some(row) = self.of_replay(id, select).optional(self.conn).await? else {
+        let Some(row) = Query::<Db>::new(select).id(id).optional(self.conn).await? else {
             return Ok(None);
         };
         Ok(Some(ReplayRecord {
@@ -87,22 +86,22 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
         filter: &Filter,
     ) -> sqlx::Result<ReplayRecord> {
         let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
-        let key = "audit_id, messages_table";
         let or_lock = Db::on_conflict(
             audit,
-            key,
+            "audit_id",
             &[("replay_messages", "excluded.replay_messages")],
             "FALSE",
         );
         let upsert = format!(
-            "INSERT INTO {audit} ({key}, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
-             VALUES ($1, $2, $3, $4, $5, $6, 0, 0, {now}) {or_lock}"
+            "INSERT INTO {audit} (audit_id, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
+             VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
         );
         let ReplayRequest { id, by, reason } = request;
         let action = FailureText::new(format!(
             "replay {id:?} of processed messages, because {reason} ({filter})"
         ));
-        self.of_replay(id, upsert)
+        Query::<Db>::new(upsert)
+            .id(id)
             .text(by)
             .text(action.as_str())
             .text(reason)
@@ -132,7 +131,8 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
             ),
         };
         let audit = &Db::table_names(self.statements).audit;
-        let update = self.of_replay(id, format!("UPDATE {audit} SET {changes} WHERE {BY_ID}"));
+        let update =
+            Query::<Db>::new(format!("UPDATE {audit} SET {changes} WHERE audit_id = $1")).id(id);
         // If a trigger swallowed it, the batch would be queued again and again.
         let is_written = update.uncached().execute(self.conn).await? > 0;
         self.replay_record(id)
@@ -171,12 +171,5 @@ impl<'c, Db: Advancing> StoredRows<'c, Db> {
             self.reorder(consumer, &keys).await?;
         }
         Ok(true)
-    }
-
-    fn of_replay<'a>(&self, id: &'a str, text: String) -> Query<'a, Db>
-    where
-        'c: 'a,
-    {
-        by_id(Db::table_names(self.statements), id, text)
     }
 }

@@ -612,14 +612,14 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn missing_and_older_tables_are_refused_by_name() {
         let sandbox = Db::fresh(5).await;
-        let names = Tables::default().dead_letters("letters");
+        let names = Tables::default().processed("claims");
         let error = Admin::open(sandbox.pool.clone(), &names).await.unwrap_err();
-        assert!(error.to_string().contains("\"letters\" does not exist"), "{error}");
+        assert!(error.to_string().contains("\"claims\" does not exist"), "{error}");
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters DROP COLUMN replays").await;
         let error = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap_err();
         assert!(error.to_string().contains("\"inbox_dead_letters\" is older"), "{error}");
         assert!(error.to_string().contains("replays"), "{error}");
-        let error = Admin::open(sandbox.pool.clone(), &Tables::default().attempts("a'b")).await.unwrap_err();
+        let error = Admin::open(sandbox.pool.clone(), &Tables::default().prefix("a'b")).await.unwrap_err();
         assert!(matches!(error, AdminError::InvalidTableNames(_)), "{error:?}");
     }
 

@@ -11,7 +11,7 @@ use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::{Outcome, TestInbox};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, Tx, inbox_handler,
+    Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, TableKind, Tx, inbox_handler,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -89,7 +89,7 @@ on_each_database! {
             assert!(published.iter().all(|one| one.json::<String>() == "m-1"));
             assert_eq!(Vec::from_iter(published.into_iter().map(|one| one.destination)), expected);
         }
-        let count = format!("SELECT count(*) FROM {}", inbox.tables().processed_name());
+        let count = format!("SELECT count(*) FROM {}", inbox.tables().name(TableKind::Processed));
         assert_eq!(Db::number(&sandbox.pool, &count).await, 1);
         drop(inbox);
         let counted = sqlx::raw_sql(sqlx::AssertSqlSafe(count)).execute(&sandbox.pool).await;

@@ -9,7 +9,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, MigrationError, RetryPolicy, Tables, Tx,
+    Envelope, HandlerError, Inbox, MessageId, MigrationError, RetryPolicy, TableKind, Tables, Tx,
     inbox_handler, migrate_tables,
 };
 use sqlx::Pool;
@@ -58,35 +58,24 @@ on_each_database! {
         };
         assert_eq!(sandbox.ledger_total().await, 1);
         assert_eq!(sandbox.balance("acc-1").await, 100);
-        assert_eq!(count(tables.processed_name()).await, 1);
-        assert_eq!(count(tables.dead_letters_name()).await, 3);
+        assert_eq!(count(tables.name(TableKind::Processed)).await, 1);
+        assert_eq!(count(tables.name(TableKind::DeadLetters)).await, 3);
         // Of the failing one and the undecodable one: each dead letter with an id has a counted failure.
-        assert_eq!(count(tables.attempts_name()).await, 2);
-        assert_eq!(count(tables.messages_name()).await, 0);
-        assert_eq!(count(tables.audit_name()).await, 0);
-        assert_eq!(count(tables.migrations_name()).await, 1);
+        assert_eq!(count(tables.name(TableKind::Attempts)).await, 2);
+        assert_eq!(count(tables.name(TableKind::Messages)).await, 0);
+        assert_eq!(count(tables.name(TableKind::Audit)).await, 0);
+        assert_eq!(count(tables.name(TableKind::Migrations)).await, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_reserved_word_is_a_name() {
-        let tables = Tables::default().processed("order").dead_letters("select").attempts("table").messages("from").migrations("user");
+        let tables = Tables::default().prefix("select").processed("order");
         used(tables, quoted::<Db>).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn blanks_capitals_dashes_and_letters_of_any_alphabet_are_a_name() {
-        let tables = Tables::default()
-            .processed("In Box")
-            .dead_letters("größte-Post")
-            .attempts("Versuche %s $1 ?1")
-            .messages("\u{2026}wartet")
-            .locks("In Use")
-            .audit("Noch einmal")
-            .outbox("Out Box")
-            .steps("Schritt für Schritt")
-            .reports("Wer war’s")
-            .consumers("Wer liest")
-            .migrations("In Box 2");
+        let tables = Tables::default().prefix("Größte-Post %s $1 ?1 {ids}\u{2026}").processed("In Box");
         used(tables, quoted::<Db>).await;
     }
 
@@ -98,14 +87,7 @@ on_each_database! {
         for name in bad {
             for tables in [
                 Tables::default().processed(name),
-                Tables::default().dead_letters(name),
-                Tables::default().attempts(name),
-                Tables::default().messages(name),
-                Tables::default().locks(name),
-                Tables::default().audit(name),
-                Tables::default().outbox(name),
-                Tables::default().steps(name),
-                Tables::default().migrations(name),
+                Tables::default().prefix(name),
                 Tables::default().schema(name),
             ] {
                 let refused = migrate_tables(&nowhere, &tables).await.unwrap_err();
@@ -123,7 +105,7 @@ on_each_database! {
                 assert!(refused.to_string().contains(&format!("{name:?}")), "{name:?}: {refused}");
             }
         }
-        let twice = Tables::default().processed("inbox").attempts("INBOX");
+        let twice = Tables::default().processed("INBOX_ATTEMPTS");
         let refused = migrate_tables(&nowhere, &twice).await.unwrap_err();
         assert!(matches!(refused, MigrationError::InvalidTableNames(_)), "{refused}");
     }
@@ -131,7 +113,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_can_have_tables_of_the_default_names_of_its_own() {
         let sandbox = Db::fresh(10).await;
-        let tables = Tables::default().processed("mine").dead_letters("mine_dead").attempts("mine_attempts").messages("mine_messages").outbox("mine_outbox").steps("mine_steps").reports("mine_reports").consumers("mine_consumers").migrations("mine_migrations");
+        let tables = Tables::default().prefix("mine").processed("mine");
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         let broker = MemoryBroker::new();
         let inbox = |tables| {

@@ -136,7 +136,7 @@ async fn what_is_known_never_to_go_out_is_refused_when_it_is_written() {
         ),
         (
             tx.publish("events", "x")
-                .tables(&Tables::default().outbox("a;b"))
+                .tables(&Tables::default().prefix("a;b"))
                 .await,
             "a;b",
         ),

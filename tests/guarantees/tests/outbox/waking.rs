@@ -8,13 +8,13 @@ use sqlx::Postgres;
 
 use crate::scene::{HOUR, SECOND, Scene, several_polls, start};
 
-/// Tables of which only the outbox has another name.
+/// Tables whose outbox has a name that no other test uses.
 async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
-    let name = unique("out").replace('-', "_");
-    scene
-        .run(&format!("ALTER TABLE inbox_outbox RENAME TO {name}"))
-        .await;
-    Tables::default().outbox(name)
+    let tables = Tables::default().prefix(&unique("o").replace('-', "_"));
+    inbox_runtime::migrate_tables(&scene.sandbox.pool, &tables)
+        .await
+        .unwrap();
+    tables
 }
 
 on_each_database! {

@@ -1,0 +1,41 @@
+//! The table names as statements use them.
+
+use inbox_core::{Database, TableKind, Tables};
+
+/// The tables, quoted and with their schema, so that no setting of a session can redirect a statement.
+#[derive(Debug)]
+pub(crate) struct TableNames {
+    pub(super) processed: String,
+    pub(super) attempts: String,
+    pub(super) dead_letters: String,
+    pub(super) messages: String,
+    pub(super) locks: String,
+    pub(super) audit: String,
+    pub(super) outbox: String,
+    pub(super) steps: String,
+    pub(super) reports: String,
+    pub(super) consumers: String,
+    /// The unquoted names, with the resolved schema.
+    pub(super) plain: Tables,
+}
+
+impl TableNames {
+    pub(super) fn new<Db: Database>(tables: &Tables, schema: &str) -> Self {
+        let plain = tables.clone().schema(schema);
+        let qualified = |table| Db::quoted_table(&plain, table);
+        Self {
+            processed: qualified(TableKind::Processed),
+            attempts: qualified(TableKind::Attempts),
+            dead_letters: qualified(TableKind::DeadLetters),
+            messages: qualified(TableKind::Messages),
+            locks: qualified(TableKind::Locks),
+            audit: qualified(TableKind::Audit),
+            outbox: qualified(TableKind::Outbox),
+            steps: qualified(TableKind::Steps),
+            reports: qualified(TableKind::Reports),
+            consumers: qualified(TableKind::Consumers),
+
+            plain,
+        }
+    }
+}
