@@ -27,11 +27,16 @@ pub(crate) fn misconfigured(tries: u32) -> Duration {
     between(Duration::from_secs(1), Duration::from_secs(60), tries)
 }
 
+/// Returns `first * 2^(n-1)`, at most `max`, without jitter.
+pub(crate) fn exponential(first: Duration, max: Duration, n: u32) -> Duration {
+    first
+        .saturating_mul(2_u32.saturating_pow(n.saturating_sub(1)))
+        .min(max)
+}
+
 /// Between `first * 2^(n-1)` and twice that, and at most `longest`.
 pub(crate) fn between(first: Duration, longest: Duration, n: u32) -> Duration {
-    let step = first
-        .saturating_mul(2_u32.saturating_pow(n.saturating_sub(1)))
-        .min(longest);
+    let step = exponential(first, longest, n);
     step.saturating_add(step.mul_f64(fastrand::f64()))
         .min(longest)
 }

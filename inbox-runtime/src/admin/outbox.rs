@@ -88,14 +88,16 @@ impl<Db: InboxDatabase> Outbox<Db> {
         Ok(self.unsent_ids(destination).await?.len() as u64)
     }
 
-    /// Makes a dead letter due again. A relay sends it at its next poll, followed by the messages that waited for it.
+    /// Makes a message due now: a dead letter, or one that waits for its next attempt or the end of its delay.
+    ///
+    /// A relay sends it at its next poll, followed by the messages that waited for it.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotInOutbox`], or an error if a statement fails.
     pub async fn retry(&self, id: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
-            let wanted = "dead letter";
+            let wanted = "dead or delayed message";
             match self.retry_ids(&[id]).await? {
                 0 => Err(AdminError::NotInOutbox { id, wanted }),
                 _ => Ok(()),

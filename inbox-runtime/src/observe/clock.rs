@@ -16,7 +16,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// Less than this is drift or a slow answer, and not worth a word.
-    pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
+    const TOLERANCE: Duration = Duration::from_secs(60);
 
     pub(crate) fn new(retention: Duration) -> Self {
         Self {
@@ -33,11 +33,10 @@ impl Clock {
         let ahead = seconds(now) - seconds(SystemTime::now());
         let differed = std::mem::replace(&mut readings.differ, is_large(ahead));
         if is_large(jump) {
-            readings.jumps += 1;
             tracing::warn!(
                 seconds = jump,
                 "the database's clock jumped; for one retention the purge goes by the earlier time, so the tables may \
-                 grow; check the server's time service"
+                 grow; check the server's time service, and if it was set back, see \"Clocks\" in the guide"
             );
         } else if readings.differ && !differed {
             tracing::warn!(
@@ -46,11 +45,6 @@ impl Clock {
                  time services"
             );
         }
-    }
-
-    /// How many jumps were seen.
-    pub(crate) fn jumps(&self) -> u64 {
-        self.lock().jumps
     }
 
     /// The time before which rows are older than `age` by every opinion.
@@ -71,7 +65,6 @@ struct Readings {
     /// Each opinion, and how long after the start it was last heard.
     opinions: BTreeMap<i64, Duration>,
     last: Option<i64>,
-    jumps: u64,
     /// Whether the last one was far from the clock of this machine.
     differ: bool,
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Attempt;
+use crate::backoff;
 use crate::db::{FailureText, InboxDatabase, PublishOutcome};
 use crate::observe::{FailPoint, RelayTracker};
 use crate::process::Context;
@@ -26,10 +27,10 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
         return PublishOutcome::Dead { failure, holds_key };
     }
     // Without jitter, so that what has failed together is recorded and sent again together.
-    let after = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(message.attempts));
+    let after = backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1));
     PublishOutcome::Retry {
         failure,
-        after: after.min(MAX_DELAY),
+        after,
         is_unroutable,
     }
 }

@@ -15,7 +15,7 @@ use super::send::Sender;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
-use crate::observe::{Clock, RelayTracker};
+use crate::observe::RelayTracker;
 use crate::process::Context;
 
 /// How long a round waits for that of another relay before it asks again.
@@ -72,8 +72,6 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) idle_at: Instant,
     pub(super) schedule: Schedule,
     measure_at: Instant,
-    /// How often the clock had jumped when dates were last corrected.
-    redated: Option<u64>,
     pub(super) has_pending: bool,
     pub(super) has_due: bool,
     /// Whether the broker has confirmed all that the last round took.
@@ -99,7 +97,6 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             release_at: None,
             idle_at: Instant::now(),
             measure_at: Instant::now(),
-            redated: None,
             has_pending: false,
             has_due: false,
             has_sent_all: true,
@@ -214,17 +211,12 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     async fn poll_rows(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
         let cx = self.cx;
         let status = rows.status().await?;
-        cx.clock.note(status.now);
         cx.monitor.database().record_up();
         self.has_pending |= status.has_pending;
         self.has_due |= status.has_due;
         if self.measure_at <= Instant::now() {
             self.relay.watch.note_size(rows.size().await?);
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
-        }
-        let jumps = Some(cx.clock.jumps());
-        if self.redated != jumps && !rows.redate(Clock::TOLERANCE).await? {
-            self.redated = jumps;
         }
         Ok(())
     }

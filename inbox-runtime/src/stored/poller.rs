@@ -10,7 +10,6 @@ use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, StoredRows};
 use crate::dispatch::Dispatcher;
-use crate::observe::Clock;
 
 /// The shortest pause between two polls.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
@@ -19,8 +18,6 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     /// One for each lane.
     consumers: Vec<Option<ConsumerName>>,
-    /// How often the clock had jumped when dates were last corrected. The first poll corrects them too.
-    redated: Option<u64>,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
@@ -33,12 +30,11 @@ impl<Db: InboxDatabase> Poller<Db> {
                 .map(|lane| lane.consumer.clone())
                 .collect(),
             dispatcher,
-            redated: None,
         }
     }
 
     /// Runs until the shutdown. A poll that it interrupts loses nothing.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut failures = 0_u32;
         while let Some(polled) = dispatcher
@@ -76,7 +72,7 @@ impl<Db: InboxDatabase> Poller<Db> {
     }
 
     /// Notes what is due, and returns how long until more is.
-    async fn poll(&mut self) -> sqlx::Result<Duration> {
+    async fn poll(&self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let lanes = &dispatcher.backlog.lanes;
         let mut conn = ConnectionGuard::new(dispatcher.cx.pool.acquire().await?);
@@ -95,27 +91,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         if found.has_stale {
             dispatcher.backlog.note_stale();
         }
-        let may_have_changed = self.redate(&mut rows).await?;
         conn.done();
-        let at_once = may_have_changed.then_some(Duration::ZERO);
-        Ok(at_once.or(found.next_due).unwrap_or(Duration::MAX))
-    }
-
-    /// Corrects dates after a jump of the clock, a part with each poll. Returns whether there was one.
-    async fn redate(&mut self, rows: &mut StoredRows<'_, Db>) -> sqlx::Result<bool> {
-        let jumps = Some(self.dispatcher.cx.clock.jumps());
-        let has_jumped = self.redated != jumps;
-        if has_jumped
-            && !rows
-                .redate(
-                    &self.consumers,
-                    Clock::TOLERANCE,
-                    self.dispatcher.cx.settings.lease,
-                )
-                .await?
-        {
-            self.redated = jumps;
-        }
-        Ok(has_jumped)
+        Ok(found.next_due.unwrap_or(Duration::MAX))
     }
 }

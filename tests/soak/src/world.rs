@@ -7,6 +7,8 @@ use std::time::Duration;
 use inbox_guarantees::clock::{self, JUMP};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::{Sandbox, eventually};
+use inbox_runtime::admin::{Filter, OutboxState};
+use inbox_runtime::{Admin, Tables};
 
 use crate::consume::Duty;
 use crate::counts::Counts;
@@ -54,6 +56,24 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         })
         .await;
         self.flap().await;
+        self.end_delays_from_the_future().await;
+    }
+
+    /// Acts as the operator after the clock jump. The connections that saw the wrong time have been cut by now.
+    async fn end_delays_from_the_future(&self) {
+        if Db::SERVER.is_none() {
+            return;
+        }
+        let admin = Admin::open(self.sandbox.pool.clone(), &Tables::default()).await;
+        let (admin, all) = (admin.expect("the tables exist"), Filter::new());
+        let retried = admin.messages().retry_now(&all, "soak", drop).await;
+        retried.expect("the delays can be ended");
+        let outbox = admin.outbox();
+        let waiting = outbox.list(OutboxState::Waiting, &all.limit(1000)).await;
+        for entry in waiting.expect("the outbox can be listed").entries {
+            // This fails for a message that only waits behind another one.
+            let _ = outbox.retry(entry.id, "soak").await;
+        }
     }
 
     async fn change_the_schema(&self) {

@@ -249,7 +249,7 @@ pub(super) enum Outbox {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Let a relay retry dead letters
+    /// Make one dead or delayed message due now, or all dead letters
     Retry(OneOrAll),
     /// Send all that waits for a wrong destination to another, with its ids and in its order
     Redirect { from: String, to: String },

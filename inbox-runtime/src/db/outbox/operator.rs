@@ -79,11 +79,15 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         envelope.map(Some).map_err(corrupt)
     }
 
-    /// Makes those of these rows due that are dead, and returns how many they are.
+    /// Makes these rows due now if they are dead or wait for a time, and returns how many it changed.
     pub(crate) async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
-        let changes = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
-        let dead = format!("{} AND status = 'dead'", has_id(ids.iter().copied()));
-        self.update(&changes, &dead).await
+        let changes = format!(
+            "status = CASE WHEN status = 'dead' THEN 'waiting' ELSE status END, next_attempt_at = {}",
+            Db::CURRENT_TIME
+        );
+        let waits = "status = 'dead' OR (status <> 'sent' AND next_attempt_at IS NOT NULL)";
+        let rows = format!("{} AND ({waits})", has_id(ids.iter().copied()));
+        self.update(&changes, &rows).await
     }
 
     /// Gives those of these rows that are not sent another destination, and returns how many they are. Those that have failed
@@ -91,12 +95,16 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
         // Or a round could blame them for what their old destination has answered.
         self.lock().await?;
-        self.retry(ids).await?;
+        let due = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
+        let failed = "status = 'dead' OR (status = 'waiting' AND next_attempt_at IS NOT NULL)";
+        self.update(
+            &due,
+            &format!("{} AND ({failed})", has_id(ids.iter().copied())),
+        )
+        .await?;
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET destination = $1, failure = NULL, unroutable_since = NULL, next_attempt_at = \
-             CASE WHEN status = 'waiting' AND next_attempt_at IS NOT NULL THEN {} ELSE next_attempt_at END WHERE {}",
+            "UPDATE {} SET destination = $1, failure = NULL, unroutable_since = NULL WHERE {}",
             self.table,
-            Db::CURRENT_TIME,
             unsent(ids.to_vec())
         ));
         update.text(destination).uncached().execute(self.conn).await

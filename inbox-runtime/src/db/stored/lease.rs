@@ -185,9 +185,18 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
     Ok(leased)
 }
 
-/// The condition that a pending row may be leased, and that the lease of a leased one has run out.
+/// The condition that a pending row may be leased.
 pub(super) fn is_due<Db: Dialect>() -> String {
     Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
+}
+
+/// The condition that a lease has expired. One that starts over a minute from now predates a backward clock jump.
+pub(super) fn is_expired<Db: Dialect>() -> String {
+    format!(
+        "({} OR claimed_at > {})",
+        is_due::<Db>(),
+        Db::now_plus("60000000")
+    )
 }
 
 /// The condition for the rows that still have these leases.
@@ -310,7 +319,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         }
         let stale = format!(
             "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
-            is_due::<Db>(),
+            is_expired::<Db>(),
             Db::SKIP_LOCKED,
         );
         let stale = has_id(self.ids(&stale).await?);

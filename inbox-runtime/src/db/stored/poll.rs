@@ -1,13 +1,13 @@
-//! Finds the messages that are due, and corrects their dates after a clock jump. Each statement runs outside any transaction.
+//! Finds the messages that are due. Each statement runs outside any transaction.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::ConsumerName;
 
-use super::lease::is_due;
-use super::rows::{BATCH_SIZE, StoredRows};
-use crate::db::dialect::{Dialect, has_id, list};
+use super::lease::{is_due, is_expired};
+use super::rows::StoredRows;
+use crate::db::dialect::{Dialect, list};
 use crate::db::driver::one_row;
 use crate::db::time::moment;
 
@@ -51,8 +51,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         });
         // The last column makes a database that is read-only fail: for us it is down.
         let select = format!(
-            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_due} ORDER BY claimed_at LIMIT 1), \
+            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_expired} ORDER BY claimed_at LIMIT 1), \
              {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
+            is_expired = is_expired::<Db>(),
             for_update = Db::FOR_UPDATE,
             time = Db::epoch_microseconds(now),
         );
@@ -80,57 +81,6 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 .filter_map(|time| time.duration_since(now).ok())
                 .min(),
         })
-    }
-
-    /// Moves to the present what was stored or leased more than `tolerance` in the future, by a clock that has been
-    /// set back since: the message is due unless it names a time itself, the lease lasts for `lease` from now. Takes a
-    /// thousand of each at most, and returns whether there may be more.
-    pub(crate) async fn redate(
-        &mut self,
-        consumers: &[Option<ConsumerName>],
-        tolerance: Duration,
-        lease: Duration,
-    ) -> sqlx::Result<bool> {
-        let now = Db::CURRENT_TIME;
-        let [future, until] =
-            [tolerance, lease].map(|time| Db::now_plus(&time.as_micros().to_string()));
-        let names = list(consumers, literal);
-        let mut has_more = false;
-        for (is_misdated, changes) in [
-            (
-                format!(
-                    "status = 'pending' AND consumer_name IN ({names}) AND next_attempt_at > {future} \
-                     AND stored_at > {future}"
-                ),
-                format!("stored_at = {now}, next_attempt_at = COALESCE(not_before, {now})"),
-            ),
-            (
-                format!("{IS_CLAIMED} AND claimed_at > {future}"),
-                format!("claimed_at = {now}, next_attempt_at = {until}"),
-            ),
-        ] {
-            let ids = self
-                .ids(&format!("{is_misdated} LIMIT {BATCH_SIZE}"))
-                .await?;
-            has_more |= self.update_found(ids, &changes, &is_misdated).await?;
-        }
-        Ok(has_more)
-    }
-
-    /// Changes rows that were read first, because an UPDATE that searches would lock what workers write. Returns
-    /// whether there may be more.
-    async fn update_found(
-        &mut self,
-        ids: Vec<i64>,
-        changes: &str,
-        if_still: &str,
-    ) -> sqlx::Result<bool> {
-        let found = ids.len();
-        if found > 0 {
-            self.update(changes, &format!("{} AND {if_still}", has_id(ids)))
-                .await?;
-        }
-        Ok(found == BATCH_SIZE)
     }
 }
 

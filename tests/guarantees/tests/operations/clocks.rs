@@ -8,9 +8,11 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database, order,
 };
+use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tx, inbox_handler,
+    Admin, Attempt, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tables, Tx,
+    inbox_handler,
 };
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
@@ -49,17 +51,20 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn what_was_parked_or_leased_in_the_future_is_taken_up_at_the_start() {
+    async fn a_lease_from_the_future_expires_and_an_operator_ends_a_delay_from_the_future() {
         let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
-        park(&sandbox, &broker, &["late-parked", "late-leased", "late-rightly"]).await;
+        park(&sandbox, &broker, &["late-parked", "late-leased"]).await;
         let then = Db::in_seconds(JUMP);
         let misdate = format!(
             "UPDATE inbox_messages SET stored_at = {then}, next_attempt_at = {then} WHERE message_id = 'late-parked';
-             UPDATE inbox_messages SET status = 'processing', claim_token = 'of the dead', claimed_at = {then}
+             UPDATE inbox_messages SET status = 'processing', claim_token = 'of the dead', claimed_at = {then}, next_attempt_at = {then}
              WHERE message_id = 'late-leased'"
         );
         Db::run(&sandbox.pool, &misdate).await;
         let running = Running::start(Db::inbox(sandbox.pool.clone(), &broker).await);
+        eventually("the lease expires", || async { sandbox.ledger_rows("late-leased").await == 1 }).await;
+        let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        admin.messages().retry_now(&Filter::new(), "ada", drop).await.unwrap();
         eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
         running.stop().await;
         sandbox.assert_stored_exactly(["late-parked", "late-leased"].map(String::from)).await;
@@ -177,22 +182,6 @@ async fn a_claim_made_while_the_clock_was_behind_is_kept() {
     deliver(&broker, "m-1").await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
-}
-
-#[tokio::test]
-async fn what_was_parked_while_the_clock_was_ahead_does_not_wait_for_that_day() {
-    let (log, _guard) = EventLog::of_thread();
-    let ((sandbox, pool), broker) = (with_a_clock::<Postgres>().await, MemoryBroker::new());
-    let running = Running::start(Postgres::inbox(pool, &broker).await);
-    clock::set(&sandbox.pool, JUMP).await;
-    warned(&log, "clock jumped").await;
-    deliver(&broker, "late").await;
-    clock::set(&sandbox.pool, 0).await;
-    eventually("it is processed", || async {
-        sandbox.ledger_total().await == 1
-    })
-    .await;
-    running.stop().await;
 }
 
 async fn purge_in_zone<Db: Billing>(set_zone: &'static str)

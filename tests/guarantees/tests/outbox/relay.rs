@@ -128,7 +128,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_was_dated_by_a_clock_that_was_ahead_is_not_waited_for() {
+    async fn an_operator_can_retry_messages_that_are_dated_in_the_future() {
         let scene = Scene::<Db>::new().await;
         scene.publish(&["a-1", "soon", "later"]).await;
         let first = Db::number(&scene.sandbox.pool, "SELECT min(id) FROM inbox_outbox").await;
@@ -142,7 +142,10 @@ on_each_database! {
             scene.run(&format!("UPDATE inbox_outbox SET {changes}, created_at = {written}, next_attempt_at = {due} WHERE id = {id}")).await;
         }
         let running = start(scene.relay()).await;
-        scene.post.expect(&["a-1", "soon"]).await;
+        for (id, sent) in (first..).zip([&["a-1"][..], &["a-1", "soon"]]) {
+            scene.outbox().await.retry(id, "ada").await.unwrap();
+            scene.post.expect(sent).await;
+        }
         running.stop().await;
     }
 
