@@ -75,7 +75,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                     let purged = limited(
                         BATCH_LIMIT,
                         "the purge",
-                        self.session_config.purge(&mut conn.conn, &batch),
+                        Db::purge(&mut conn.conn, self.session_config.statements(), &batch),
                     )
                     .await?;
                     conn.done();

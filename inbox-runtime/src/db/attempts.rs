@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::claim::{AttemptCounts, BY_KEY, ClaimKey};
-use super::dialect::Dialect;
+use super::dialect::{Dialect, age};
 use crate::db::dead_letter::FailureText;
 
 /// Adds a `failure`, if there is one, and `starts` (1, 0 or -1) to a message's row. Returns the new counts.
@@ -42,17 +42,10 @@ pub(crate) async fn failing_for<Db: Dialect>(
     statements: &Db::Statements,
     key: ClaimKey<'_>,
 ) -> sqlx::Result<Duration> {
-    let select = key.query::<Db>(format!(
-        "SELECT ({now}) - ({first}) FROM {attempts} WHERE {BY_KEY}",
-        now = Db::epoch_microseconds(Db::CURRENT_TIME),
-        first = Db::epoch_microseconds("first_failed_at"),
-        attempts = Db::table_names(statements).attempts,
-    ));
-    select
-        .one(conn)
-        .await?
-        .integer(0)
-        .map(Duration::from_micros)
+    let attempts = &Db::table_names(statements).attempts;
+    let age = age::<Db>("first_failed_at");
+    let select = key.query::<Db>(format!("SELECT {age} FROM {attempts} WHERE {BY_KEY}"));
+    Ok(Duration::from_micros(select.one(conn).await?.integer(0)?))
 }
 
 /// Takes one start off the count; a row that would count nothing is deleted.

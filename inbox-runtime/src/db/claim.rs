@@ -92,17 +92,6 @@ pub(super) fn not_withdrawn() -> sqlx::Error {
     sqlx::Error::Protocol("the claim could not be deleted (a trigger on the table?)".to_owned())
 }
 
-/// The condition for a dead letter that keeps its message from running. Two reasons stand beside a claim instead.
-///
-/// The `sql` folder repeats this condition.
-pub(super) fn is_blocking() -> String {
-    format!(
-        "replayed_at IS NULL AND reason NOT IN ('{}', '{}')",
-        DeadLetterReason::HandlerCommitted,
-        DeadLetterReason::Collision
-    )
-}
-
 /// A won claim, from a row that begins with its attempts, starts, and whether it is dead or parked.
 pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<ClaimOutcome> {
     let dead = row.flag(2)?.then_some(StoredAs::Dead);

@@ -4,7 +4,6 @@ use inbox_core::{Database, Isolation, Tables};
 use sqlx::Pool;
 
 use super::commit::Committing;
-use super::dead_letters::DeadLetterStore;
 use super::inspect::{InspectOptions, Inspection};
 use super::migrate::MigrationError;
 use super::retention::Purging;
@@ -31,21 +30,25 @@ pub trait InboxDatabase: Database + Storage {}
 /// The runtime decides the order of the stages, and the database provides their statements. All times come from the
 /// database's clock.
 pub(crate) trait Storage:
-    Committing + Storing + Leasing + Advancing + Notifying + DeadLetterStore + Purging
+    Committing + Storing + Leasing + Advancing + Notifying + Purging
 {
     /// How many workers may write at once, where the database itself is the limit.
-    const MAX_CONCURRENCY: Option<usize>;
+    const MAX_CONCURRENCY: Option<usize> = None;
 
     /// Whether a commit can be answered before it is durable and be flushed later.
-    const COMMITS_ASYNCHRONOUSLY: bool;
+    const COMMITS_ASYNCHRONOUSLY: bool = false;
 
     /// The isolation levels that it has.
-    const ISOLATION_LEVELS: &'static [Isolation];
+    const ISOLATION_LEVELS: &'static [Isolation] = &[
+        Isolation::ReadCommitted,
+        Isolation::RepeatableRead,
+        Isolation::Serializable,
+    ];
 
     /// The SQL of the migrations, with the default names.
     const MIGRATIONS: &'static [&'static str];
 
-    /// Creates or upgrades the tables, under a ledger of our own.
+    /// Creates or upgrades the tables. The caller has checked their names.
     fn migrate(
         conn: &mut Self::Connection,
         tables: &Tables,

@@ -1,8 +1,8 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
 use super::attempts;
-use super::claim::{BY_KEY, ClaimKey, is_blocking};
-use super::dialect::{Dialect, count_up_to, list};
+use super::claim::{BY_KEY, ClaimKey, storable};
+use super::dialect::{Dialect, count_up_to};
 use super::driver::{Query, Row};
 use super::filter::{DeadLetterState, Filter};
 use super::time::{microseconds, moment};
@@ -10,202 +10,176 @@ use crate::db::dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, StoredDeadLetter,
 };
 
-/// The table of dead letters. What changes an entry runs in the caller's transaction.
-pub(crate) trait DeadLetterStore: Dialect {
-    /// Stores a dead letter; `existing` says what happens to an open entry that it has already.
-    fn store_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
+/// The table of dead letters on one connection. Changes run in the caller's transaction.
+pub(crate) struct DeadLetterRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    statements: &'c Db::Statements,
+    table: &'c str,
+}
+
+impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).dead_letters;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Stores a dead letter. `existing` says what happens if it already has an open entry.
+    pub(crate) async fn store(
+        self,
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async move {
-            let stored = Query::<Self>::new(insert::<Self>(statements, existing))
-                .id(letter.storable_id().as_deref())
-                .id(letter.consumer)
-                .bytes(&letter.entry_key())
-                .text(letter.source)
-                .text(letter.storable_type().as_deref())
-                .text(letter.handler)
-                .text(letter.reason.as_str())
-                .text(letter.text.as_str())
-                .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
-                .text(letter.envelope.to_document().as_str())
-                .bytes(letter.payload())
-                .execute(conn)
-                .await?;
-            if matches!(existing, ExistingEntry::Reopen) {
-                check_written(stored)?;
-            }
-            // These reasons can come without a counted failure. A copy whose snapshot is too old to show the letter
-            // must still meet a conflict, so the row of attempts is written anyway.
-            if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
-                && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
-            {
-                let key = ClaimKey {
-                    consumer,
-                    message_id,
-                };
-                attempts::record::<Self>(conn, statements, key, None, 0).await?;
-            }
-            Ok(())
+    ) -> sqlx::Result<()> {
+        let reopens = match existing {
+            ExistingEntry::Reopen => "TRUE",
+            ExistingEntry::Leave => &format!("{}.replayed_at IS NOT NULL", self.table),
+        };
+        let insert = Db::sql(self.statements)
+            .dead_letter
+            .fill(&[("reopens", reopens)]);
+        let stored = Query::<Db>::new(insert)
+            .id(letter.id.map(|id| storable(id.into())).as_deref())
+            .id(letter.consumer)
+            .bytes(&letter.entry_key())
+            .text(letter.source)
+            .text(letter.envelope.type_name().map(storable).as_deref())
+            .text(letter.handler)
+            .text(letter.reason.as_str())
+            .text(letter.text.as_str())
+            .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
+            .text(letter.envelope.to_document().as_str())
+            .bytes(&letter.envelope.payload)
+            .execute(self.conn)
+            .await?;
+        if existing == ExistingEntry::Reopen {
+            check_written(stored)?;
         }
+        // These reasons can come without a counted failure. A copy whose snapshot is too old to show the letter
+        // must still meet a conflict, so the row of attempts is written anyway.
+        if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
+            && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
+        {
+            let key = ClaimKey {
+                consumer,
+                message_id,
+            };
+            attempts::record::<Db>(self.conn, self.statements, key, None, 0).await?;
+        }
+        Ok(())
     }
 
     /// Counts the entries that match a filter, up to its limit.
-    fn count_dead_letters(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        filter: &Filter,
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
-        async move {
-            let select = |rows: &str| {
-                format!(
-                    "SELECT {}",
-                    count_up_to(
-                        filter.limit.map_or(i64::MAX.unsigned_abs(), u64::from),
-                        rows
-                    )
-                )
-            };
-            let rows = search::<Self>(conn, statements, filter, select).await?;
-            rows.first().map_or(Ok(0), |row| row.integer(0))
-        }
+    pub(crate) async fn count(self, filter: &Filter) -> sqlx::Result<u64> {
+        let limit = filter.limit.map_or(i64::MAX.unsigned_abs(), u64::from);
+        let select = self.search(filter, |rows| {
+            format!("SELECT {}", count_up_to(limit, rows))
+        });
+        select.one(self.conn).await?.integer(0)
     }
 
-    /// One page of entries, and the first of the next page if there is one.
-    fn list_dead_letters(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        filter: &Filter,
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetterEntry>>> + Send {
-        async move {
-            let (beyond, direction) = match filter.oldest_first {
-                false => ('<', "DESC"),
-                true => ('>', "ASC"),
-            };
-            let after = filter.after.map(|id| format!("AND id {beyond} {id}"));
-            let page = format!(
-                "{} ORDER BY id {direction} LIMIT {}",
-                after.unwrap_or_default(),
-                filter.page_size() + 1
-            );
-            let select = |rows: &str| format!("SELECT {} FROM {rows} {page}", columns::<Self>());
-            let rows = search::<Self>(conn, statements, filter, select).await?;
-            rows.iter().map(entry).collect()
-        }
+    /// Returns one page of entries, and the first of the next page if there is one.
+    pub(crate) async fn list(self, filter: &Filter) -> sqlx::Result<Vec<DeadLetterEntry>> {
+        let (beyond, direction) = match filter.oldest_first {
+            false => ('<', "DESC"),
+            true => ('>', "ASC"),
+        };
+        let after = filter.after.map(|id| format!("AND id {beyond} {id}"));
+        let (after, limit) = (after.unwrap_or_default(), filter.page_size() + 1);
+        let select = self.search(filter, |rows| {
+            let columns = columns::<Db>();
+            format!("SELECT {columns} FROM {rows} {after} ORDER BY id {direction} LIMIT {limit}")
+        });
+        select.all(self.conn).await?.iter().map(entry).collect()
     }
 
-    /// An entry with its message.
-    fn read_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<StoredDeadLetter>>> + Send {
-        async move {
-            let select = Query::<Self>::new(format!(
-                "SELECT {}, headers, payload FROM {} WHERE id = $1",
-                columns::<Self>(),
-                Self::table_names(statements).dead_letters
-            ));
-            let Some(row) = select.integer(id).optional(conn).await? else {
-                return Ok(None);
-            };
-            Ok(Some(StoredDeadLetter {
-                entry: entry(&row)?,
-                document: row.text(15)?,
-                payload: row.bytes(16)?.into(),
-            }))
-        }
+    /// Returns an entry with its message.
+    pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
+        let (columns, table) = (columns::<Db>(), self.table);
+        let select = format!("SELECT {columns}, headers, payload FROM {table} WHERE id = $1");
+        let select = Query::<Db>::new(select).integer(id);
+        let Some(row) = select.optional(self.conn).await? else {
+            return Ok(None);
+        };
+        Ok(Some(StoredDeadLetter {
+            entry: entry(&row)?,
+            document: row.text(15)?,
+            payload: row.bytes(16)?.into(),
+        }))
     }
 
-    /// An entry without its message.
-    fn find_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<DeadLetterEntry>>> + Send {
-        find::<Self>(conn, statements, id, "")
+    /// Returns an entry without its message.
+    pub(crate) async fn find(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
+        self.select(id, "").await
     }
 
-    /// Like [`find_dead_letter`](Self::find_dead_letter), and locks the entry until the transaction ends.
-    fn lock_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<DeadLetterEntry>>> + Send {
-        find::<Self>(conn, statements, id, Self::FOR_UPDATE)
+    /// Like [`find`](Self::find), and locks the entry until the transaction ends.
+    pub(crate) async fn lock(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
+        self.select(id, Db::FOR_UPDATE).await
     }
 
-    /// An open entry other than `id` that blocks the message of this key.
-    fn other_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
+    /// Returns an open entry other than `id` that blocks the message with this key.
+    pub(crate) async fn other_blocking(
+        self,
         key: ClaimKey<'_>,
         id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send {
-        async move {
-            let select = key.query::<Self>(format!(
-                "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {} ORDER BY id LIMIT 1",
-                Self::table_names(statements).dead_letters,
-                is_blocking()
-            ));
-            let row = select.integer(id).optional(conn).await?;
-            row.map(|row| row.integer(0)).transpose()
-        }
+    ) -> sqlx::Result<Option<i64>> {
+        // Entries with these two reasons have a claim and block nothing. The `sql` folder repeats this condition.
+        let select = key.query::<Db>(format!(
+            "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND replayed_at IS NULL \
+             AND reason NOT IN ('{}', '{}') ORDER BY id LIMIT 1",
+            self.table,
+            DeadLetterReason::HandlerCommitted,
+            DeadLetterReason::Collision
+        ));
+        let row = select.integer(id).optional(self.conn).await?;
+        row.map(|row| row.integer(0)).transpose()
     }
 
-    /// Notes in an entry that it was replayed, now and by whom.
-    fn mark_dead_letter_replayed(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-        by: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async move {
-            let update = Query::<Self>::new(format!(
-                "UPDATE {} SET replayed_at = {}, replayed_by = $2, replays = replays + 1 WHERE id = $1",
-                Self::table_names(statements).dead_letters,
-                Self::CURRENT_TIME
-            ));
-            check_written(update.integer(id).text(by).execute(conn).await?)
-        }
+    /// Records that `by` has replayed an entry now.
+    pub(crate) async fn mark_replayed(self, id: i64, by: &str) -> sqlx::Result<()> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET replayed_at = {}, replayed_by = $2, replays = replays + 1 WHERE id = $1",
+            self.table,
+            Db::CURRENT_TIME
+        ));
+        check_written(update.integer(id).text(by).execute(self.conn).await?)
     }
 
-    /// Gives a message all its attempts again. Returns whether any failures or starts were counted.
-    fn forget_counted(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        key: ClaimKey<'_>,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        attempts::forget::<Self>(conn, statements, key)
+    /// Resets the attempt count of a dead letter's message.
+    pub(crate) async fn reset_attempts(self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        attempts::forget::<Db>(self.conn, self.statements, key).await
     }
 
     /// Deletes an entry and returns whether there was one.
-    fn remove_dead_letter(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async move {
-            let dead_letters = &Self::table_names(statements).dead_letters;
-            let delete = Query::<Self>::new(format!("DELETE FROM {dead_letters} WHERE id = $1"));
-            Ok(delete.integer(id).execute(conn).await? > 0)
-        }
+    pub(crate) async fn remove(self, id: i64) -> sqlx::Result<bool> {
+        let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
+        Ok(delete.integer(id).execute(self.conn).await? > 0)
     }
-}
 
-impl<Db: Dialect> DeadLetterStore for Db {}
+    async fn select(self, id: i64, locking: &str) -> sqlx::Result<Option<DeadLetterEntry>> {
+        let (columns, table) = (columns::<Db>(), self.table);
+        let select = format!("SELECT {columns} FROM {table} WHERE id = $1 {locking}");
+        let select = Query::<Db>::new(select).integer(id);
+        let row = select.optional(self.conn).await?;
+        row.as_ref().map(entry).transpose()
+    }
 
-fn insert<Db: Dialect>(statements: &Db::Statements, existing: ExistingEntry) -> String {
-    let dead_letters = &Db::table_names(statements).dead_letters;
-    let reopens = match existing {
-        ExistingEntry::Reopen => "TRUE",
-        ExistingEntry::Leave => &format!("{dead_letters}.replayed_at IS NOT NULL"),
-    };
-    Db::sql(statements)
-        .dead_letter
-        .fill(&[("reopens", reopens)])
+    /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
+    fn search<'f>(&self, filter: &'f Filter, select: impl FnOnce(&str) -> String) -> Query<'f, Db> {
+        let mut conditions = String::from(match filter.state.unwrap_or_default() {
+            DeadLetterState::Open => "replayed_at IS NULL",
+            DeadLetterState::Replayed => "replayed_at IS NOT NULL",
+            DeadLetterState::All => "TRUE",
+        });
+        if let Some(time) = filter.as_of {
+            let failed = Db::epoch_microseconds("last_failed_at");
+            conditions += &format!(" AND {failed} <= {}", microseconds(time));
+        }
+        filter.query(|matches| select(&format!("{} WHERE {conditions}{matches}", self.table)))
+    }
 }
 
 /// A write that a trigger swallowed must not pass for done.
@@ -214,66 +188,6 @@ const fn check_written(rows: u64) -> sqlx::Result<()> {
         0 => Err(sqlx::Error::RowNotFound),
         _ => Ok(()),
     }
-}
-
-async fn find<Db: Dialect>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    id: i64,
-    locking: &str,
-) -> sqlx::Result<Option<DeadLetterEntry>> {
-    let select = Query::<Db>::new(format!(
-        "SELECT {} FROM {} WHERE id = $1 {locking}",
-        columns::<Db>(),
-        Db::table_names(statements).dead_letters
-    ));
-    let row = select.integer(id).optional(conn).await?;
-    row.as_ref().map(entry).transpose()
-}
-
-/// Selects `columns` of the entries that meet the conditions of `filter`.
-async fn search<Db: Dialect>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    filter: &Filter,
-    select: impl FnOnce(&str) -> String,
-) -> sqlx::Result<Vec<Row<Db>>> {
-    let mut conditions = String::from(match filter.state.unwrap_or_default() {
-        DeadLetterState::Open => "replayed_at IS NULL",
-        DeadLetterState::Replayed => "replayed_at IS NOT NULL",
-        DeadLetterState::All => "TRUE",
-    });
-    let failed = Db::epoch_microseconds("last_failed_at");
-    conditions.extend(
-        filter
-            .as_of
-            .map(|time| format!(" AND {failed} <= {}", microseconds(time))),
-    );
-    let mut values = Vec::new();
-    for (column, value) in [
-        ("consumer_name", filter.consumer.as_deref()),
-        ("source", filter.source.as_deref()),
-        ("reason", filter.reason.map(DeadLetterReason::as_str)),
-        ("message_type", filter.message_type.as_deref()),
-    ] {
-        if let Some(value) = value {
-            values.push(value);
-            conditions += &format!(" AND {column} = ${}", values.len());
-        }
-    }
-    if let Some(ids) = &filter.message_ids {
-        let parameters = list(ids, |id| {
-            values.push(id);
-            format!("${}", values.len())
-        });
-        conditions += &format!(" AND message_id IN ({parameters})");
-    }
-    let dead_letters = &Db::table_names(statements).dead_letters;
-    let mut select = Query::new(select(&format!("{dead_letters} WHERE {conditions}")));
-    for value in values {
-        select = select.text(value);
-    }
-    select.uncached().all(conn).await
 }
 
 /// The columns that [`entry`] reads.

@@ -1,6 +1,5 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
-use std::fmt;
 use std::marker::PhantomData;
 
 use futures_util::StreamExt as _;
@@ -97,15 +96,6 @@ pub(crate) struct Query<'a, Db> {
     values: Vec<Value<'a>>,
     is_cached: bool,
     db: PhantomData<fn() -> Db>,
-}
-
-/// Without the values: payloads are among them.
-impl<Db> fmt::Debug for Query<'_, Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Query")
-            .field("text", &self.text)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<'a, Db: Driver> Query<'a, Db> {
@@ -280,15 +270,20 @@ impl<Db: Driver> QueryResults<Db> {
     }
 }
 
+/// Runs a text without parameters, and returns its rows.
+pub(super) async fn all_rows<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<Vec<Row<Db>>> {
+    QueryResults::to(conn, text).await.into_rows()
+}
+
 /// Runs a text without parameters.
 pub(super) async fn run<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
 ) -> sqlx::Result<()> {
-    QueryResults::<Db>::to(conn, text)
-        .await
-        .into_rows()
-        .map(drop)
+    all_rows::<Db>(conn, text).await.map(drop)
 }
 
 /// Runs a text without parameters, and returns how many rows it changed.
@@ -306,7 +301,7 @@ pub(super) async fn one_row<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
 ) -> sqlx::Result<Row<Db>> {
-    let mut rows = QueryResults::to(conn, text).await.into_rows()?;
+    let mut rows = all_rows(conn, text).await?;
     rows.pop().ok_or(sqlx::Error::RowNotFound)
 }
 

@@ -5,6 +5,8 @@ use std::fmt;
 use std::time::SystemTime;
 
 use super::claim::storable;
+use super::dialect::list;
+use super::driver::{Driver, Query};
 use super::time::microseconds;
 use crate::db::dead_letter::DeadLetterReason;
 
@@ -154,6 +156,31 @@ impl Filter {
 
     pub(crate) fn page_size(&self) -> u32 {
         self.limit.unwrap_or(50).clamp(1, 1000)
+    }
+
+    /// Builds a query with the conditions on text columns. `sql` gets them as text, each preceded by ` AND `.
+    pub(super) fn query<Db: Driver>(&self, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+        let (mut conditions, mut values) = (String::new(), Vec::new());
+        for (column, value) in [
+            ("consumer_name", self.consumer.as_deref()),
+            ("source", self.source.as_deref()),
+            ("reason", self.reason.map(DeadLetterReason::as_str)),
+            ("message_type", self.message_type.as_deref()),
+        ] {
+            if let Some(value) = value {
+                values.push(value);
+                conditions += &format!(" AND {column} = ${}", values.len());
+            }
+        }
+        if let Some(ids) = &self.message_ids {
+            let parameters = list(ids, |id| {
+                values.push(id);
+                format!("${}", values.len())
+            });
+            conditions += &format!(" AND message_id IN ({parameters})");
+        }
+        let query = Query::new(sql(&conditions)).uncached();
+        values.into_iter().fold(query, Query::id)
     }
 
     /// Returns the name and value of each condition that is set.

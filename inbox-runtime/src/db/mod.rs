@@ -77,6 +77,7 @@ pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText, StoredDeadLetter,
     UnknownReason,
 };
+pub(crate) use dead_letters::DeadLetterRows;
 pub use filter::{DeadLetterState, Filter};
 pub(crate) use guard::ConnectionGuard;
 pub(crate) use inspect::{Finding, InspectOptions, Inspection, Severity};

@@ -9,13 +9,14 @@ use inbox_core::{Envelope, HandlerError, Headers, MessageId, Publisher, Response
 use sqlx::Pool;
 
 use super::consumers::ConsumerRows;
+use super::dead_letters::DeadLetterRows;
 use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
 use crate::db::{
     AttemptCounts, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, ExistingClaim,
-    FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, PurgeBatch, Purged,
-    RoundBegin, StepRows, StoredRows, TransactionOptions, attempts, commit, response,
+    FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin, StepRows,
+    StoredRows, TransactionOptions, attempts, commit, response,
 };
 
 /// The statements of one inbox, resolved at start-up and shared by its sessions.
@@ -74,19 +75,6 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
     pub(crate) fn max_payload(&self) -> u64 {
         self.target.max_payload
     }
-
-    /// Runs one batch of a purge on a connection of the pool, in a transaction of its own.
-    ///
-    /// # Errors
-    ///
-    /// What the database answers. The connection must be closed then, and when this future is dropped.
-    pub(crate) async fn purge(
-        &self,
-        conn: &mut Db::Connection,
-        batch: &PurgeBatch<'_>,
-    ) -> sqlx::Result<Purged> {
-        Db::purge(conn, &self.statements, batch).await
-    }
 }
 
 impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
@@ -108,7 +96,7 @@ impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
 /// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
     tx: WorkerTx<Db>,
-    session_config: Arc<SessionConfig<Db>>,
+    config: Arc<SessionConfig<Db>>,
     state: Db::State,
     /// Whether the open transaction has a savepoint for a message.
     has_savepoint: bool,
@@ -118,20 +106,13 @@ pub struct Session<Db: InboxDatabase> {
 /// From the pool and back to it.
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
-    pub async fn open(
-        pool: &Pool<Db>,
-        session_config: Arc<SessionConfig<Db>>,
-    ) -> sqlx::Result<Self> {
+    pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
         let conn = pool.acquire().await?;
-        let mut tx = WorkerTx::new(
-            conn,
-            Arc::clone(&session_config.target),
-            session_config.fault.clone(),
-        );
-        let state = Db::prepare(tx.conn(), &session_config.statements, pool).await?;
+        let mut tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
+        let state = Db::prepare(tx.conn(), &config.statements, pool).await?;
         Ok(Self {
             tx,
-            session_config,
+            config,
             state,
             has_savepoint: false,
             is_interrupted: false,
@@ -173,11 +154,7 @@ impl<Db: InboxDatabase> Session<Db> {
         if self.tx.take_dirty() {
             Db::mark_dirty(&mut self.state);
         }
-        (
-            self.tx.conn(),
-            &self.session_config.statements,
-            &mut self.state,
-        )
+        (self.tx.conn(), &self.config.statements, &mut self.state)
     }
 }
 
@@ -201,7 +178,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// The answer that is remembered with a claim; an error if there is no such claim.
     pub(crate) async fn response(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
-        response::load::<Db>(self.tx.conn(), &self.session_config.statements, key).await
+        response::load::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
     /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.
@@ -361,12 +338,12 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Deletes the claim that the open transaction made; fails if it stays.
     pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        claim::withdraw::<Db>(self.tx.conn(), &self.session_config.statements, key).await
+        claim::withdraw::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
     /// Deletes the claim of an earlier transaction and returns whether there was one.
     pub(crate) async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        claim::delete::<Db>(self.tx.conn(), &self.session_config.statements, key).await
+        claim::delete::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
     /// Counts a failure in the open transaction, and returns how many attempts are spent. With `ends_start` it
@@ -385,7 +362,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// The time since the first counted failure of a message, read in the open transaction.
     pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
-        attempts::failing_for::<Db>(self.tx.conn(), &self.session_config.statements, key).await
+        attempts::failing_for::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
     /// Counts the start of an attempt in a transaction of its own, and returns the new counts.
@@ -432,13 +409,7 @@ impl<Db: InboxDatabase> Session<Db> {
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
     ) -> sqlx::Result<()> {
-        Db::store_dead_letter(
-            self.tx.conn(),
-            &self.session_config.statements,
-            letter,
-            existing,
-        )
-        .await
+        self.dead_letters().store(letter, existing).await
     }
 }
 
@@ -446,17 +417,22 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Their table, in the open transaction.
     pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
-        StoredRows::new(self.tx.conn(), &self.session_config.statements)
+        StoredRows::new(self.tx.conn(), &self.config.statements)
+    }
+
+    /// Returns the table of dead letters, in the open transaction.
+    pub(crate) fn dead_letters(&mut self) -> DeadLetterRows<'_, Db> {
+        DeadLetterRows::new(self.tx.conn(), &self.config.statements)
     }
 
     /// Returns the consumers table, in the open transaction.
     pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
-        ConsumerRows::new(self.tx.conn(), &self.session_config.statements)
+        ConsumerRows::new(self.tx.conn(), &self.config.statements)
     }
 
     /// The outbox, in the open transaction.
     pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
-        OutboxRows::new(self.tx.conn(), &self.session_config.statements)
+        OutboxRows::new(self.tx.conn(), &self.config.statements)
     }
 
     /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
@@ -470,7 +446,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// The steps of a message, in the open transaction.
     pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
-        StepRows::new(self.tx.conn(), &self.session_config.statements, key)
+        StepRows::new(self.tx.conn(), &self.config.statements, key)
     }
 
     /// Leases the messages that have been due longest, in a transaction of its own.

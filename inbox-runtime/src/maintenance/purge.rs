@@ -168,7 +168,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         let purging = limited(BATCH_LIMIT, "the purge", async {
             self.cx.clock.note(Db::now(&mut conn.conn).await?);
             let batch = sweep.batch(self.cx.clock.cutoff(age));
-            self.cx.session_config.purge(&mut conn.conn, &batch).await
+            Db::purge(&mut conn.conn, self.cx.session_config.statements(), &batch).await
         });
         let result = self
             .cx

@@ -9,7 +9,7 @@ pub use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter, ExistingEntry,
     FailureText, Session, SessionConfig, TransactionOptions,
 };
-use crate::db::{InboxDatabase, InspectOptions};
+use crate::db::{DeadLetterRows, InboxDatabase, InspectOptions};
 
 /// Inspects the default tables as startup does, and returns what [`Session::open`] needs.
 pub async fn inspect<Db: InboxDatabase>(pool: &Pool<Db>) -> sqlx::Result<SessionConfig<Db>> {
@@ -30,7 +30,9 @@ pub async fn store_dead_letter<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
     existing: ExistingEntry,
 ) -> sqlx::Result<()> {
-    Db::store_dead_letter(conn, session_config.statements(), letter, existing).await
+    DeadLetterRows::<Db>::new(conn, session_config.statements())
+        .store(letter, existing)
+        .await
 }
 
 /// Returns how many workers can write at once, if the database limits that.

@@ -55,7 +55,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         by: &str,
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
-        let statements = self.admin.statements();
         let entry = self.find(session, id).await?;
         check_force(&entry, force)?;
         let key = ClaimKey::of_dead_letter(&entry);
@@ -72,18 +71,18 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             None => self.admin.begin(session).await?,
         }
         if let Some(key) = key {
-            if let Some(other) = Db::other_dead_letter(session.tx(), statements, key, id).await? {
+            if let Some(other) = session.dead_letters().other_blocking(key, id).await? {
                 return Err(AdminError::Conflict { id, other });
             }
-            Db::forget_counted(session.tx(), statements, key).await?;
+            session.dead_letters().reset_attempts(key).await?;
         }
-        let locked = Db::lock_dead_letter(session.tx(), statements, id).await?;
+        let locked = session.dead_letters().lock(id).await?;
         let locked = locked.ok_or(AdminError::DeadLetterNotFound { id })?;
         check_force(&locked, force)?;
         if !session.messages().queue_dead_letter(&locked).await? {
             return Ok(ReplayOutcome::AlreadyQueued);
         }
-        Db::mark_dead_letter_replayed(session.tx(), statements, id, by).await?;
+        session.dead_letters().mark_replayed(id, by).await?;
         match key {
             Some(key) if force == Force::No => session.withdraw_claim(key).await?,
             // A claim may have been made since the first delete.
@@ -102,7 +101,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         by: &str,
         was_open: Option<bool>,
     ) -> Result<(), AdminError> {
-        let statements = self.admin.statements();
         let entry = self.find(session, id).await?;
         if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
             return Err(AdminError::Changed { id });
@@ -119,14 +117,16 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         // Another open dead letter with this id still needs the attempt count to block its message.
         if let Some(key) = key
-            && Db::other_dead_letter(session.tx(), statements, key, id)
+            && session
+                .dead_letters()
+                .other_blocking(key, id)
                 .await?
                 .is_none()
         {
-            Db::forget_counted(session.tx(), statements, key).await?;
+            session.dead_letters().reset_attempts(key).await?;
         }
         // A failed replay may have reopened the dead letter since it was read. It is then the only copy of the message.
-        let locked = Db::lock_dead_letter(session.tx(), statements, id).await?;
+        let locked = session.dead_letters().lock(id).await?;
         if locked
             .ok_or(AdminError::DeadLetterNotFound { id })?
             .is_open()
@@ -134,7 +134,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         {
             return Err(AdminError::Changed { id });
         }
-        if !Db::remove_dead_letter(session.tx(), statements, id).await? {
+        if !session.dead_letters().remove(id).await? {
             return Err(AdminError::DeadLetterNotFound { id });
         }
         if let Some(key) = key {
@@ -158,7 +158,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         if Db::is_behind_pooler(statements) {
             self.admin.begin(session).await?;
         }
-        let entry = Db::find_dead_letter(session.tx(), statements, id).await?;
+        let entry = session.dead_letters().find(id).await?;
         if Db::is_behind_pooler(statements) {
             limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
         }

@@ -6,7 +6,9 @@ use std::fmt;
 
 use super::validate::check_filter;
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
-use crate::db::{ClaimKey, DeadLetterEntry, InboxDatabase, StatisticsRows, StoredDeadLetter};
+use crate::db::{
+    ClaimKey, DeadLetterEntry, DeadLetterRows, InboxDatabase, StatisticsRows, StoredDeadLetter,
+};
 pub(super) use change::Force;
 
 /// The filter conditions that select dead letters.
@@ -66,9 +68,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             "listing dead letters",
             &[CONDITIONS, &["oldest_first", "after", "limit"]],
         )?;
-        let reading = self
-            .admin
-            .read(|conn, statements| Box::pin(Db::list_dead_letters(conn, statements, filter)));
+        let reading = self.admin.read(|conn, statements| {
+            Box::pin(DeadLetterRows::<Db>::new(conn, statements).list(filter))
+        });
         Ok(Page::new(reading.await?, filter.page_size(), |entry| {
             entry.id
         }))
@@ -82,7 +84,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     pub async fn count(&self, filter: &Filter) -> Result<u64, AdminError> {
         check_filter(filter, "counting dead letters", &[CONDITIONS, &["limit"]])?;
         self.admin
-            .read(|conn, statements| Box::pin(Db::count_dead_letters(conn, statements, filter)))
+            .read(|conn, statements| {
+                Box::pin(DeadLetterRows::<Db>::new(conn, statements).count(filter))
+            })
             .await
     }
 
@@ -92,9 +96,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::DeadLetterNotFound`], or an error if the query fails.
     pub async fn get(&self, id: i64) -> Result<StoredDeadLetter, AdminError> {
-        let reading = self
-            .admin
-            .read(|conn, statements| Box::pin(Db::read_dead_letter(conn, statements, id)));
+        let reading = self.admin.read(|conn, statements| {
+            Box::pin(DeadLetterRows::<Db>::new(conn, statements).read(id))
+        });
         reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
     }
 

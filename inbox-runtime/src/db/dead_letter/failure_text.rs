@@ -5,7 +5,7 @@ use std::fmt;
 /// A failure's text in a form that every database can store: U+0000 is written as `\0`, and what is longer
 /// than [`FailureText::MAX_BYTES`] is cut on a character border and marked as cut.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FailureText(pub(super) String);
+pub struct FailureText(String);
 
 impl FailureText {
     /// The longest text kept, in bytes, without the mark.

@@ -1,6 +1,5 @@
 //! A dead letter as it is written.
 
-use bytes::Bytes;
 use inbox_core::{Envelope, PayloadHash};
 use sha2::{Digest as _, Sha256};
 
@@ -84,24 +83,6 @@ impl<'a> DeadLetter<'a> {
             hash.update(part);
         }
         hash.finalize().to_vec()
-    }
-
-    /// The id as text that every database can store: U+0000 escaped, and cut where it is absurdly long.
-    pub(crate) fn storable_id(&self) -> Option<String> {
-        self.id.map(|id| FailureText::new(id).0)
-    }
-
-    /// The message type as text that every database can store.
-    pub(crate) fn storable_type(&self) -> Option<String> {
-        self.envelope
-            .type_name()
-            .map(|name| FailureText::new(name).0)
-    }
-
-    /// The payload.
-    #[must_use]
-    pub fn payload(&self) -> &Bytes {
-        &self.envelope.payload
     }
 }
 

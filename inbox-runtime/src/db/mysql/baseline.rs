@@ -5,7 +5,7 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavor, Statements, literal};
 use crate::db::dialect::list;
-use crate::db::driver::{QueryResults, Row, garbled, run};
+use crate::db::driver::{Row, all_rows, garbled, run};
 
 /// The settings that are set back, in this order. The server has no RESET ALL.
 const SETTINGS: &[&str] = &[
@@ -95,7 +95,7 @@ impl Baseline {
         let values = list(&names, |name| format!("CAST(@@SESSION.{name} AS CHAR)"));
         let fingerprint = fingerprint(flavor);
         let select = format!("SELECT {values}; {fingerprint}");
-        let rows = QueryResults::<MySql>::to(conn, select).await.into_rows()?;
+        let rows = all_rows::<MySql>(conn, select).await?;
         let (row, rest) = rows.split_first().ok_or_else(garbled)?;
 
         let mut text =
@@ -127,7 +127,7 @@ impl Baseline {
             Some(then) => format!("{}; {then}", self.clean_up),
             None => self.clean_up.clone(),
         };
-        let rows = QueryResults::<MySql>::to(conn, text).await.into_rows()?;
+        let rows = all_rows::<MySql>(conn, text).await?;
         let (fingerprint, variables) = rows
             .split_at_checked(self.fingerprint.len())
             .ok_or_else(garbled)?;

@@ -8,7 +8,7 @@ use super::session::{State, Xid};
 use crate::db::claim::{ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
 use crate::db::dialect::list;
-use crate::db::driver::{QueryResults, run, uneven_depth};
+use crate::db::driver::{QueryResults, all_rows, run, uneven_depth};
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -80,7 +80,7 @@ async fn fence(
         ),
         ("nonce", &xid.0.to_string()),
     ]);
-    let rows = QueryResults::<MySql>::to(conn, count).await.into_rows();
+    let rows = all_rows::<MySql>(conn, count).await;
     // A query that the handler dropped half-way can leave its answer in place of ours.
     let row = rows.map_err(fence_failed)?.pop();
     let count = row.and_then(|row| row.text(0).ok()?.strip_prefix("fenced ")?.parse().ok());

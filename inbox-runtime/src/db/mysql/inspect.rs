@@ -10,7 +10,7 @@ use super::baseline::Baseline;
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::session::Xid;
-use crate::db::driver::{QueryResults, one_row, run};
+use crate::db::driver::{all_rows, one_row, run};
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::session::{Sessions as _, TransactionOptions};
@@ -225,9 +225,7 @@ struct Settings(HashMap<String, String>);
 
 impl Settings {
     async fn read(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
-        let rows = QueryResults::<MySql>::to(conn, "SHOW VARIABLES")
-            .await
-            .into_rows()?;
+        let rows = all_rows::<MySql>(conn, "SHOW VARIABLES").await?;
         let pairs = rows.iter().map(|row| Ok((row.text(0)?, row.text(1)?)));
         pairs.collect::<sqlx::Result<_>>().map(Self)
     }

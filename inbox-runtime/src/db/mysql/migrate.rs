@@ -19,7 +19,6 @@ pub(super) async fn migrate(
     conn: &mut MySqlConnection,
     tables: &Tables,
 ) -> Result<(), MigrationError> {
-    tables.check()?;
     let database = resolve_database(conn, tables).await?;
     let database = database.ok_or(MigrationError::NoDatabase)?;
     let ledger = [&database, tables.name(TableKind::Migrations)]

@@ -16,7 +16,7 @@ mod session;
 mod stored;
 
 use inbox_core::__private::errors::mysql as errors;
-use inbox_core::{Isolation, Tables};
+use inbox_core::Tables;
 use sqlx::{MySql, MySqlConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
@@ -26,14 +26,6 @@ use crate::db::migrate::MigrationError;
 impl InboxDatabase for MySql {}
 
 impl Storage for MySql {
-    const MAX_CONCURRENCY: Option<usize> = None;
-    const COMMITS_ASYNCHRONOUSLY: bool = false;
-    const ISOLATION_LEVELS: &[Isolation] = &[
-        Isolation::ReadCommitted,
-        Isolation::RepeatableRead,
-        Isolation::Serializable,
-    ];
-
     const MIGRATIONS: &[&str] = &migrate::FILES;
 
     async fn migrate(conn: &mut MySqlConnection, tables: &Tables) -> Result<(), MigrationError> {

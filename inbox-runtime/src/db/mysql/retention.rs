@@ -4,7 +4,7 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
 use crate::db::dialect::list;
-use crate::db::driver::{Query, QueryResults, Row, one_row, run};
+use crate::db::driver::{Query, Row, changed, one_row, run};
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_needed,
 };
@@ -102,8 +102,7 @@ async fn delete_expired(
              WHERE {time} + INTERVAL 0 SECOND < '{cutoff}'",
             keys.join(" UNION ALL ")
         );
-        let results = QueryResults::<MySql>::to(conn, delete).await;
-        removed += results.error.map_or(Ok(results.rows_affected), Err)?;
+        removed += changed::<MySql>(conn, delete).await? as u64;
     }
     Ok(Purged::Rows {
         examined: rows.len() as u64,

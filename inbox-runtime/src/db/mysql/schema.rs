@@ -9,7 +9,7 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::literal;
 use super::errors::number;
 use crate::db::driver::{Query, run};
-use crate::db::schema::{Catalog, Column, Content, Index, Table, Unsupported};
+use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
 const ER_TABLEACCESS_DENIED: u16 = 1142;
 
@@ -40,15 +40,15 @@ impl Catalog for MySql {
         conn: &mut MySqlConnection,
         schema: &str,
         name: &str,
-    ) -> sqlx::Result<Option<Result<Table, Unsupported>>> {
+    ) -> sqlx::Result<Option<Result<Table, String>>> {
         let select = |text: &str| Query::<Self>::new(text).text(schema).text(name);
         let Some(table) = select(TABLE).optional(conn).await? else {
             return Ok(None);
         };
         match table.text(0)?.as_str() {
             "base table" => {}
-            "view" => return Ok(Some(Err(Unsupported::being("a view")))),
-            other => return Ok(Some(Err(Unsupported::being(other)))),
+            "view" => return Ok(Some(Err("a view".to_owned()))),
+            other => return Ok(Some(Err(other.to_owned()))),
         }
         let engine = table.text(1)?;
         let wrong_engine = (engine != "InnoDB").then(|| {

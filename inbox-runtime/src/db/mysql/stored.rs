@@ -4,7 +4,7 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary};
 use super::session::State;
-use crate::db::driver::QueryResults;
+use crate::db::driver::all_rows;
 use crate::db::stored::lease::{Leasing, lease_rowwise};
 use crate::db::stored::notify::Notifying;
 use crate::db::stored::order::{Advancing, select_head};
@@ -44,10 +44,7 @@ impl Advancing for MySql {
         for keys in keys.chunks(KEYS_PER_QUERY) {
             let select = |key| select_head(rows.table, &consumer, &binary(key));
             let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
-            for first in QueryResults::<Self>::to(rows.conn, selects)
-                .await
-                .into_rows()?
-            {
+            for first in all_rows::<Self>(rows.conn, selects).await? {
                 if first.text(1)? == "waiting" {
                     heads.push(first.integer(0)?);
                 }

@@ -18,7 +18,6 @@ mod dialect;
 mod inspect;
 mod interrupt;
 mod literals;
-mod migrate;
 mod pipeline;
 mod pooler;
 mod prepared;
@@ -28,28 +27,24 @@ mod session;
 mod stored;
 
 use inbox_core::__private::errors::postgres as errors;
-use inbox_core::{Isolation, Tables};
+use inbox_core::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{InspectOptions, Inspection};
-use crate::db::migrate::MigrationError;
+use crate::db::migrate::{Files, MigrationError, migrator};
+
+const FILES: Files = [include_str!("../../../migrations/postgres/0001_inbox.sql")];
 
 impl InboxDatabase for Postgres {}
 
 impl Storage for Postgres {
-    const MAX_CONCURRENCY: Option<usize> = None;
     const COMMITS_ASYNCHRONOUSLY: bool = true;
-    const ISOLATION_LEVELS: &[Isolation] = &[
-        Isolation::ReadCommitted,
-        Isolation::RepeatableRead,
-        Isolation::Serializable,
-    ];
-
-    const MIGRATIONS: &[&str] = &migrate::FILES;
+    const MIGRATIONS: &[&str] = &FILES;
 
     async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
-        migrate::migrate(conn, tables).await
+        let migrator = migrator::<Self>(FILES, tables);
+        Ok(migrator.run_direct(None, conn, false).await?)
     }
 
     async fn inspect(

@@ -3,7 +3,7 @@
 use sqlx::{PgConnection, Postgres};
 
 use crate::db::driver::Query;
-use crate::db::schema::{Catalog, Column, Content, Index, Table, Unsupported};
+use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
 /// Fence and purge find rows by `ctid`, which is unique only within one plain table.
 const TABLE: &str = "
@@ -60,13 +60,13 @@ impl Catalog for Postgres {
         conn: &mut PgConnection,
         schema: &str,
         name: &str,
-    ) -> sqlx::Result<Option<Result<Table, Unsupported>>> {
+    ) -> sqlx::Result<Option<Result<Table, String>>> {
         let select = Query::<Self>::new(TABLE).text(schema).text(name);
         let Some(table) = select.optional(conn).await? else {
             return Ok(None);
         };
         if let Some(kind) = table.optional_text(1)? {
-            return Ok(Some(Err(Unsupported::being(&kind))));
+            return Ok(Some(Err(kind)));
         }
         let oid: i64 = table.integer(0)?;
         let select = |text: &str| Query::<Self>::new(text).integer(oid);

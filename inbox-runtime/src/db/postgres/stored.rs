@@ -11,7 +11,7 @@ use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
 use crate::db::claim::storable;
-use crate::db::driver::{Query, QueryResults, run};
+use crate::db::driver::{Query, all_rows, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::{Notification, Notifying};
 use crate::db::stored::order::{Advancing, select_head};
@@ -102,9 +102,7 @@ impl Advancing for Postgres {
             keys = texts(keys.iter().copied().map(Some)),
             first = select_head(rows.table, &text(consumer).to_string(), "asked.key"),
         );
-        let heads = QueryResults::<Self>::to(rows.conn, select)
-            .await
-            .into_rows()?;
+        let heads = all_rows::<Self>(rows.conn, select).await?;
         heads.iter().map(|head| head.integer(0)).collect()
     }
 }

@@ -9,12 +9,12 @@ pub(crate) trait Catalog: Dialect {
     /// Whether a claim stores the number of its transaction.
     const CLAIMS_HAVE_NONCE: bool = false;
 
-    /// `None` if there is nothing of that name.
+    /// Returns `None` if nothing has that name, and `Err` with its kind ("a view") if it is not a plain table.
     fn describe(
         conn: &mut Self::Connection,
         schema: &str,
         name: &str,
-    ) -> impl Future<Output = sqlx::Result<Option<Result<Table, Unsupported>>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<Result<Table, String>>>> + Send;
 
     /// Whether the column's type gives all such content back unchanged.
     fn holds(column: &Column, content: Content) -> bool;
@@ -24,18 +24,6 @@ pub(crate) trait Catalog: Dialect {
 
     /// Whether a default, in lower case, is the current time whatever the session's time zone.
     fn is_now(default: &str) -> bool;
-}
-
-/// Why something is no table for us, whatever its columns: the end of a sentence that begins with its name.
-pub(crate) struct Unsupported(pub(crate) String);
-
-impl Unsupported {
-    pub(crate) fn being(kind: &str) -> Self {
-        Self(format!(
-            "is {kind}: the inbox relies on the keys and rows of one plain table; make it one, or name one with \
-             `.tables(..)`"
-        ))
-    }
 }
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use inbox_core::Tables;
 
-use super::actual::{Catalog, Column, Index, Table, Unsupported, bare};
+use super::actual::{Catalog, Column, Index, Table, bare};
 use super::expected::{Content, ExpectedTable, Filled, expected_tables};
 use crate::db::inspect::Finding;
 
@@ -21,7 +21,10 @@ pub(crate) async fn check_tables<Db: Catalog>(
                 missing.push(format!("{:?}", expected.name));
                 continue;
             }
-            Some(Err(Unsupported(why))) => vec![why],
+            Some(Err(kind)) => vec![format!(
+                "is {kind}: the inbox relies on the keys and rows of one plain table; make it one, or name one with \
+                 `.tables(..)`"
+            )],
             Some(Ok(table)) => {
                 findings.extend(
                     slow_purge(&expected, &table)

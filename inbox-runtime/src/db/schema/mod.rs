@@ -4,6 +4,6 @@ mod actual;
 mod compare;
 mod expected;
 
-pub(super) use actual::{Catalog, Column, Index, Table, Unsupported};
+pub(super) use actual::{Catalog, Column, Index, Table};
 pub(super) use compare::check_tables;
 pub(super) use expected::Content;

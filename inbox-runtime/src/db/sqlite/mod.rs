@@ -5,7 +5,6 @@ mod claim;
 mod commit;
 mod dialect;
 mod inspect;
-mod migrate;
 mod retention;
 mod schema;
 mod session;
@@ -13,23 +12,34 @@ mod stored;
 
 use inbox_core::__private::errors::sqlite as errors;
 use inbox_core::{Isolation, Tables};
-use sqlx::{Sqlite, SqliteConnection};
+use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{InspectOptions, Inspection};
-use crate::db::migrate::MigrationError;
+use crate::db::migrate::{Files, MigrationError, migrator};
+
+const FILES: Files = [include_str!("../../../migrations/sqlite/0001_inbox.sql")];
 
 impl InboxDatabase for Sqlite {}
 
 impl Storage for Sqlite {
     const MAX_CONCURRENCY: Option<usize> = Some(1);
-    const COMMITS_ASYNCHRONOUSLY: bool = false;
     const ISOLATION_LEVELS: &[Isolation] = &[Isolation::ReadCommitted];
 
-    const MIGRATIONS: &[&str] = &migrate::FILES;
+    const MIGRATIONS: &[&str] = &FILES;
 
     async fn migrate(conn: &mut SqliteConnection, tables: &Tables) -> Result<(), MigrationError> {
-        migrate::migrate(conn, tables).await
+        if let Some(schema) = tables.schema_name() {
+            return Err(MigrationError::NoSchemas {
+                database: <Self as sqlx::Database>::NAME,
+                schema: schema.to_owned(),
+            });
+        }
+        // The migrator takes no lock here, so another process could migrate at the same time.
+        let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
+        let migrator = migrator::<Self>(FILES, tables);
+        migrator.run_direct(None, &mut *tx, false).await?;
+        Ok(tx.commit().await?)
     }
 
     async fn inspect(

@@ -4,7 +4,7 @@ use inbox_core::__private::Backend as _;
 use sqlx::{Sqlite, SqliteConnection};
 
 use crate::db::driver::{Query, one_row};
-use crate::db::schema::{Catalog, Column, Content, Index, Table, Unsupported};
+use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
 const TABLE: &str = "
     SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END,
@@ -31,13 +31,13 @@ impl Catalog for Sqlite {
         conn: &mut SqliteConnection,
         schema: &str,
         name: &str,
-    ) -> sqlx::Result<Option<Result<Table, Unsupported>>> {
+    ) -> sqlx::Result<Option<Result<Table, String>>> {
         let select = |text: &str| Query::<Self>::new(text).text(name).text(schema);
         let Some(row) = select(TABLE).optional(conn).await? else {
             return Ok(None);
         };
         if let Some(kind) = row.optional_text(0)? {
-            return Ok(Some(Err(Unsupported::being(&kind))));
+            return Ok(Some(Err(kind)));
         }
         let mut table = Table {
             indexes: Index::read_all(&select(INDEXES).all(conn).await?)?,

@@ -3,11 +3,10 @@
 //! Locks are taken in one order, here as by workers and receipts: claim, dead letter, order lock, row.
 
 use super::order::Advancing;
-use super::park::insert;
 use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey};
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
-use crate::db::dead_letters::DeadLetterStore as _;
+use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
 
@@ -100,13 +99,16 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             }
             Some(_) => return Ok(false),
         };
-        let values = format!(
-            "SELECT $1, $2, source, headers, payload, {}, message_type FROM {} WHERE id = $3",
-            Db::CURRENT_TIME,
-            Db::table_names(self.statements).dead_letters
-        );
-        let insert = key.query::<Db>(insert::<Db>(self.statements, &values));
-        let is_queued = insert.integer(entry.id).execute(self.conn).await? > 0;
+        let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id);
+        let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
+        let park = key
+            .query::<Db>(Db::sql(self.statements).park.text())
+            .text(&*entry.source)
+            .text(&*letter.document)
+            .bytes(&letter.payload)
+            .integer(0)
+            .text(entry.message_type.as_deref());
+        let is_queued = park.execute(self.conn).await? > 0;
         if let Some((id, ordering_key)) = dequeued {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;
@@ -154,7 +156,11 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             DeadLetterReason::Collision
         ));
         match select.one(self.conn).await?.optional_integer(0)? {
-            Some(id) => Db::find_dead_letter(self.conn, self.statements, id).await,
+            Some(id) => {
+                DeadLetterRows::<Db>::new(self.conn, self.statements)
+                    .find(id)
+                    .await
+            }
             None => Ok(None),
         }
     }

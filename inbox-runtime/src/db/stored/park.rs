@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::Envelope;
 
 use super::rows::StoredRows;
-use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, KEY_COLUMNS, storable};
+use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, storable};
 use crate::db::dialect::Dialect;
 
 /// A message that is to wait in the database.
@@ -76,28 +76,4 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let row = key.query::<Db>(select).optional(self.conn).await?;
         row.map(|row| row.bytes(0)).transpose()
     }
-}
-
-/// The statement that inserts `values` as a pending message. It replaces only a row that has ended.
-pub(super) fn insert<Db: Dialect>(statements: &Db::Statements, values: &str) -> String {
-    let messages = &Db::table_names(statements).messages;
-    let changes = [
-        ("source", "excluded.source"),
-        ("headers", "excluded.headers"),
-        ("payload", "excluded.payload"),
-        ("message_type", "excluded.message_type"),
-        ("stored_at", Db::CURRENT_TIME),
-        ("next_attempt_at", "excluded.next_attempt_at"),
-        ("claimed_at", "NULL"),
-        ("claimed_by", "NULL"),
-        ("claim_token", "NULL"),
-        ("done_at", "NULL"),
-        ("lost_leases", "0"),
-        ("status", "'pending'"),
-    ];
-    let has_ended = format!("NOT ({messages}.{IS_OPEN})");
-    format!(
-        "INSERT INTO {messages} ({KEY_COLUMNS}, source, headers, payload, next_attempt_at, message_type) {values} {}",
-        Db::on_conflict(messages, KEY_COLUMNS, &changes, &has_ended)
-    )
 }

@@ -1,7 +1,7 @@
 //! The table of stored messages on one connection, and what its statements share.
 
 use crate::db::dialect::{Dialect, has_id};
-use crate::db::driver::{QueryResults, changed};
+use crate::db::driver::{all_rows, changed};
 
 /// How many rows a statement takes that could find any number.
 pub(super) const BATCH_SIZE: usize = 1000;
@@ -31,9 +31,7 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
     /// The ids of the rows that `selection` finds, which is all that follows WHERE.
     pub(super) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
         let select = format!("SELECT id FROM {} WHERE {selection}", self.table);
-        let rows = QueryResults::<Db>::to(self.conn, select)
-            .await
-            .into_rows()?;
+        let rows = all_rows::<Db>(self.conn, select).await?;
         rows.iter().map(|row| row.integer(0)).collect()
     }
 

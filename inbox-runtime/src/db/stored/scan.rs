@@ -6,7 +6,7 @@ use inbox_core::{Envelope, InvalidDocument};
 
 use super::rows::StoredRows;
 use crate::db::claim::ClaimKey;
-use crate::db::dialect::{Dialect, has_id, list};
+use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
 use crate::db::filter::Filter;
 use crate::db::time::{microseconds, moment};
@@ -65,60 +65,27 @@ impl<'a> Scan<'a> {
 
     /// Selects `columns` of its rows; `rest` follows the conditions.
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
-        let Self {
-            filter,
-            after,
-            through,
-            ..
-        } = *self;
+        let (filter, after, through) = (self.filter, self.after, self.through);
         let status = match self.ended {
             Ended::Done => "'done'",
             Ended::Dead => "'dead', 'stopped'",
         };
         let mut conditions = format!("status IN ({status}) AND id > {after} AND id <= {through}");
-        let mut values = Vec::new();
-        for (column, allowed) in [
-            (
-                "consumer_name",
-                filter.consumer.as_ref().map(|name| vec![name]),
-            ),
-            (
-                "message_type",
-                filter.message_type.as_ref().map(|name| vec![name]),
-            ),
-            (
-                "message_id",
-                filter.message_ids.as_ref().map(Vec::from_iter),
-            ),
-        ] {
-            let Some(allowed) = allowed else { continue };
-            let parameters = list(allowed, |value| {
-                values.push(value.as_str());
-                format!("${}", values.len())
-            });
-            conditions += &format!(" AND {column} IN ({parameters})");
-        }
         let received = Db::epoch_microseconds(RECEIVED);
         // Set with the status, whereas `done_at` can come later.
         let ended = Db::epoch_microseconds("next_attempt_at");
-        conditions.extend(
-            filter
-                .since
-                .map(|time| format!(" AND {received} >= {}", microseconds(time))),
-        );
-        conditions.extend(
-            filter
-                .until
-                .map(|time| format!(" AND {received} < {}", microseconds(time))),
-        );
-        conditions.extend(
-            self.ended_by
-                .map(|time| format!(" AND {ended} <= {}", microseconds(time))),
-        );
-        let select = Query::new(format!(
-            "SELECT {columns} FROM {table} WHERE {conditions} {rest}"
-        ));
-        values.into_iter().fold(select.uncached(), Query::id)
+        for (column, operator, time) in [
+            (&received, ">=", filter.since),
+            (&received, "<", filter.until),
+            (&ended, "<=", self.ended_by),
+        ] {
+            if let Some(time) = time {
+                conditions += &format!(" AND {column} {operator} {}", microseconds(time));
+            }
+        }
+        filter.query(|matches| {
+            format!("SELECT {columns} FROM {table} WHERE {conditions}{matches} {rest}")
+        })
     }
 }
 

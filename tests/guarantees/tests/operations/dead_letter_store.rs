@@ -47,7 +47,8 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
             .unwrap();
         drop(conn);
         let payload: String = letter
-            .payload()
+            .envelope
+            .payload
             .iter()
             .map(|byte| format!("{byte:02X}"))
             .collect();
