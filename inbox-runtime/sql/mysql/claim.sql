@@ -30,8 +30,7 @@ SELECT
 -- name: existing
 -- Confirms a duplicate. A locking read waits for the transaction that holds the claim, and sees past an old snapshot.
 SELECT payload_hash,
-    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
-    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', received_at))
+    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6))
 FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
 
 -- name: fence

@@ -7,10 +7,10 @@
 INSERT INTO {attempts} (message_id, consumer_name, attempts, starts, last_failure)
 VALUES ($1, $2, {failures}, {first_starts}, COALESCE($3, ''))
 ON DUPLICATE KEY UPDATE
-    {attempts}.attempts = IF(TRUE, {attempts}.attempts + {failures}, {attempts}.attempts),
-    {attempts}.starts = IF(TRUE, GREATEST({attempts}.starts + {starts}, 0), {attempts}.starts),
-    {attempts}.last_failure = IF(TRUE, COALESCE($3, {attempts}.last_failure), {attempts}.last_failure),
-    {attempts}.last_failed_at = IF(TRUE, UTC_TIMESTAMP(6), {attempts}.last_failed_at);
+    attempts = attempts + {failures},
+    starts = GREATEST(starts + {starts}, 0),
+    last_failure = COALESCE($3, last_failure),
+    last_failed_at = UTC_TIMESTAMP(6);
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
@@ -18,29 +18,18 @@ ON DUPLICATE KEY UPDATE
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type)
 VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7)
 ON DUPLICATE KEY UPDATE
-    {messages}.source = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        VALUES(source), {messages}.source),
-    {messages}.headers = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        VALUES(headers), {messages}.headers),
-    {messages}.payload = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        VALUES(payload), {messages}.payload),
-    {messages}.message_type = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        VALUES(message_type), {messages}.message_type),
-    {messages}.stored_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        UTC_TIMESTAMP(6), {messages}.stored_at),
-    {messages}.next_attempt_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        VALUES(next_attempt_at), {messages}.next_attempt_at),
-    {messages}.claimed_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        NULL, {messages}.claimed_at),
-    {messages}.claimed_by = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        NULL, {messages}.claimed_by),
-    {messages}.claim_token = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        NULL, {messages}.claim_token),
-    {messages}.done_at = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')), NULL, {messages}.done_at),
-    {messages}.lost_leases = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        0, {messages}.lost_leases),
-    {messages}.status = IF(NOT ({messages}.status IN ('waiting', 'pending', 'processing')),
-        'pending', {messages}.status);
+    source = IF(status IN ('done', 'dead', 'stopped'), VALUES(source), source),
+    headers = IF(status IN ('done', 'dead', 'stopped'), VALUES(headers), headers),
+    payload = IF(status IN ('done', 'dead', 'stopped'), VALUES(payload), payload),
+    message_type = IF(status IN ('done', 'dead', 'stopped'), VALUES(message_type), message_type),
+    stored_at = IF(status IN ('done', 'dead', 'stopped'), UTC_TIMESTAMP(6), stored_at),
+    next_attempt_at = IF(status IN ('done', 'dead', 'stopped'), VALUES(next_attempt_at), next_attempt_at),
+    claimed_at = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_at),
+    claimed_by = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_by),
+    claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
+    done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
+    lost_leases = IF(status IN ('done', 'dead', 'stopped'), 0, lost_leases),
+    status = IF(status IN ('done', 'dead', 'stopped'), 'pending', status);
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new

@@ -20,24 +20,20 @@ VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
-    NULL, UTC_TIMESTAMP(6));
+({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
 ({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
-    UTC_TIMESTAMP(6) + INTERVAL ({due} - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))) MICROSECOND,
-    GREATEST(UTC_TIMESTAMP(6),
-    UTC_TIMESTAMP(6) + INTERVAL ({due} - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))) MICROSECOND));
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND,
+    GREATEST(UTC_TIMESTAMP(6), TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND));
 
 -- name: select_due
 -- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
 SELECT id, message_id, source, headers, ordering_key, payload,
-    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
-    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', received_at)),
+    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)),
     lost_leases,
-    (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)))
-    - (TIMESTAMPDIFF(MICROSECOND, '1970-01-01', NULLIF(stored_at, received_at)))
+    TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6))
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= UTC_TIMESTAMP(6)
 ORDER BY next_attempt_at, id LIMIT $2
@@ -62,15 +58,15 @@ WHERE id IN ({ids});
 -- `claimed_at` until the next message has been made pending.
 UPDATE {messages}
 SET status = '{status}', next_attempt_at = UTC_TIMESTAMP(6), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN UTC_TIMESTAMP(6) END
-WHERE id IN ({id}) AND claim_token IN ('{token}');
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND '{status}' <> 'stopped' THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND '{status}' = 'done' THEN UTC_TIMESTAMP(6) END
+WHERE id = {id} AND claim_token = '{token}';
 
 -- name: mark_done
 -- Marks leased messages as done whose claims are already committed. {ids} are the rows that a SELECT with SKIP LOCKED
 -- has just found under their tokens.
 UPDATE {messages}
 SET status = 'done', next_attempt_at = UTC_TIMESTAMP(6), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND true THEN UTC_TIMESTAMP(6) END
+    claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL THEN UTC_TIMESTAMP(6) END
 WHERE id IN ({ids});

@@ -24,7 +24,6 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     starts = GREATEST({attempts}.starts + {starts}, 0),
     last_failure = COALESCE($3, {attempts}.last_failure),
     last_failed_at = now()
-WHERE TRUE
 RETURNING attempts, starts;
 
 -- name: park

@@ -1,28 +1,24 @@
 -- The relay's reads and updates of the outbox. The INSERT is in `inbox-core`. See ../README.md for the format.
 
 -- name: take_pending
--- Reads the oldest new messages, with payloads of up to {small} bytes. One may go unless its ordering key is blocked.
+-- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
 -- The status is a range so that only the index on (status, id) has this order.
 -- With EXISTS the planner could read all blocked rows first.
-SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
-    attempts,
-    ((extract(epoch FROM now()) * 1000000)::bigint)
-    - ((extract(epoch FROM unroutable_since) * 1000000)::bigint) AS unroutable_for,
+SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
+    (extract(epoch FROM now() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
-    CASE WHEN (SELECT 1 FROM {outbox} AS line WHERE line.held_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS may_go
+    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
+        THEN 1 ELSE 0 END AS is_ready
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
 -- Reads delayed and failed messages that are due.
-SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
-    attempts,
-    ((extract(epoch FROM now()) * 1000000)::bigint)
-    - ((extract(epoch FROM unroutable_since) * 1000000)::bigint) AS unroutable_for,
+SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
+    (extract(epoch FROM now() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
-    CASE WHEN TRUE THEN 1 ELSE 0 END AS may_go
+    1 AS is_ready
 FROM {outbox} AS taken
 WHERE next_attempt_at <= now()
 ORDER BY next_attempt_at LIMIT {limit};
@@ -30,16 +26,14 @@ ORDER BY next_attempt_at LIMIT {limit};
 -- name: take_blocked
 -- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.
 SELECT * FROM (
-    SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small,
-        attempts,
-        ((extract(epoch FROM now()) * 1000000)::bigint)
-        - ((extract(epoch FROM unroutable_since) * 1000000)::bigint) AS unroutable_for,
+    SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
+        (extract(epoch FROM now() - unroutable_since) * 1000000)::bigint AS unroutable_for,
         length(payload) AS bytes, held_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= now())
-            THEN 1 ELSE 0 END AS may_go
+            THEN 1 ELSE 0 END AS is_ready
     FROM {outbox} WHERE held_key = {key}
     ORDER BY id LIMIT {limit}
-) AS line;
+) AS blocked;
 
 -- name: record_sent_unblocked
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update. COALESCE

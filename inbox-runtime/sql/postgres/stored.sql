@@ -38,11 +38,9 @@ WHERE id = ANY (ARRAY (
 ))
 RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'),
     convert_to(ordering_key, 'UTF8'), payload,
-    ((extract(epoch FROM now()) * 1000000)::bigint)
-    - ((extract(epoch FROM received_at) * 1000000)::bigint),
+    (extract(epoch FROM now() - received_at) * 1000000)::bigint,
     lost_leases,
-    ((extract(epoch FROM now()) * 1000000)::bigint)
-    - ((extract(epoch FROM NULLIF(stored_at, received_at)) * 1000000)::bigint);
+    (extract(epoch FROM now() - NULLIF(stored_at, received_at)) * 1000000)::bigint;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. Like the fence it divides by zero, if a
@@ -51,8 +49,8 @@ PREPARE {name} (bigint[], text[]) AS
 WITH ended AS (
     UPDATE {messages}
     SET status = 'done', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
-        claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
-        done_at = CASE WHEN ordering_key IS NULL AND true THEN now() END
+        claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
+        done_at = CASE WHEN ordering_key IS NULL THEN now() END
     WHERE id = ANY ((SELECT $1)::bigint[]) AND claim_token = ANY ((SELECT $2)::text[])
         AND message_id <> ANY (array_fill(''::varchar, '{1000}'))
     RETURNING 1
@@ -70,14 +68,14 @@ WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({
 -- `claimed_at` until the next message has been made pending.
 UPDATE {messages}
 SET status = '{status}', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN now() END
-WHERE id IN ({id}) AND claim_token IN ('{token}');
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND '{status}' <> 'stopped' THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND '{status}' = 'done' THEN now() END
+WHERE id = {id} AND claim_token = '{token}';
 
 -- name: mark_done
 -- Marks leased messages as done whose claims are already committed.
 UPDATE {messages}
 SET status = 'done', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND true THEN now() END
+    claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL THEN now() END
 WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}) FOR UPDATE SKIP LOCKED);

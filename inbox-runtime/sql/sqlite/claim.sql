@@ -23,10 +23,7 @@ RETURNING
 -- name: existing
 -- Confirms duplicates.
 SELECT message_id, payload_hash,
-    (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)
-    - (CAST(strftime('%s', received_at, 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', received_at, 'auto'), 4) AS INTEGER) * 1000)
+    CAST((unixepoch('subsec') - unixepoch(received_at, 'auto', 'subsec')) * 1e6 AS INTEGER)
 FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
 
 -- name: fence

@@ -11,7 +11,6 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     starts = max({attempts}.starts + {starts}, 0),
     last_failure = COALESCE($3, {attempts}.last_failure),
     last_failed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
-WHERE TRUE
 RETURNING attempts, starts;
 
 -- name: park

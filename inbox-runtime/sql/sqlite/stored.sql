@@ -26,29 +26,18 @@ VALUES {rows};
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
 ({parameters}, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
-    strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds',
-        ({due} - (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)) / 1e6)),
-    max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
-    strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds',
-        ({due} - (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)) / 1e6))));
+    strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch'),
+    max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch')));
 
 -- name: select_due
 -- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
 SELECT id, message_id, source, headers, ordering_key, payload,
-    (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)
-    - (CAST(strftime('%s', received_at, 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', received_at, 'auto'), 4) AS INTEGER) * 1000),
+    CAST((unixepoch('subsec') - unixepoch(received_at, 'auto', 'subsec')) * 1e6 AS INTEGER),
     lost_leases,
-    (CAST(strftime('%s', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'auto'), 4) AS INTEGER) * 1000)
-    - (CAST(strftime('%s', NULLIF(stored_at, received_at), 'auto') AS INTEGER) * 1000000
-        + CAST(substr(strftime('%f', NULLIF(stored_at, received_at), 'auto'), 4) AS INTEGER) * 1000)
+    CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER)
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
-    AND (julianday(next_attempt_at, 'auto') > julianday(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))) IS NOT TRUE
+    AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE
 ORDER BY next_attempt_at, id LIMIT $2;
 
 -- name: lease
@@ -71,14 +60,14 @@ WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({
 -- `claimed_at` until the next message has been made pending.
 UPDATE {messages}
 SET status = '{status}', next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND {unblocks} THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND {is_done} THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
-WHERE id IN ({id}) AND claim_token IN ('{token}');
+    claimed_at = CASE WHEN ordering_key IS NOT NULL AND '{status}' <> 'stopped' THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL AND '{status}' = 'done' THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
+WHERE id = {id} AND claim_token = '{token}';
 
 -- name: mark_done
 -- Marks leased messages as done whose claims are already committed.
 UPDATE {messages}
 SET status = 'done', next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND true THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND true THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
+    claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
+    done_at = CASE WHEN ordering_key IS NULL THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') END
 WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}));

@@ -223,17 +223,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         leases: &[Lease],
         final_status: FinalStatus,
     ) -> sqlx::Result<bool> {
-        let (status, unblocks, is_done) = match final_status {
-            FinalStatus::Done => ("done", "true", "true"),
-            FinalStatus::Dead => ("dead", "true", "false"),
-            FinalStatus::Stopped => ("stopped", "false", "false"),
+        let status = match final_status {
+            FinalStatus::Done => "done",
+            FinalStatus::Dead => "dead",
+            FinalStatus::Stopped => "stopped",
         };
         let template = &Db::sql(self.statements).end_lease;
         let updates = Vec::from_iter(leases.iter().map(|lease| {
             template.fill(&[
                 ("status", status),
-                ("unblocks", unblocks),
-                ("is_done", is_done),
                 ("id", &lease.row.to_string()),
                 ("token", &lease.to_string()),
             ])
