@@ -55,7 +55,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// States that one id means the same message in all of these sources.
+    /// Declares that an id means the same message in all of these sources. Do not also give them an
+    /// [`id_scope`](Self::id_scope).
     pub fn shared_id_space<S: Into<String>>(
         mut self,
         sources: impl IntoIterator<Item = S>,
@@ -339,7 +340,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Lets as many messages share a transaction from the start as otherwise do when that has gone well for a while.
+    /// Starts shared transactions at their full size, which makes this crate's own tests deterministic.
+    #[doc(hidden)]
     #[cfg(feature = "testing")]
     pub const fn skip_slow_start(mut self) -> Self {
         self.config.skip_slow_start = true;
@@ -405,7 +407,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 impl<Db: InboxDatabase> fmt::Debug for InboxBuilder<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let handlers: Vec<_> = self.config.specs().map(|spec| spec.name).collect();
-        let sources: Vec<_> = self.config.sources.iter().map(|(name, _)| name).collect();
+        let sources: Vec<_> = self.config.source_names().collect();
         f.debug_struct("InboxBuilder")
             .field("handlers", &handlers)
             .field("sources", &sources)

@@ -82,7 +82,15 @@ impl<Db: InboxDatabase> Config<Db> {
         self.handlers.iter().map(|candidate| candidate.spec)
     }
 
-    /// Whether it belongs to a service that only sends.
+    pub(super) fn source_names(&self) -> impl Iterator<Item = &str> {
+        self.sources.iter().map(|(name, _)| name.as_str())
+    }
+
+    pub(super) fn has_source(&self, name: &str) -> bool {
+        self.source_names().any(|source| source == name)
+    }
+
+    /// Returns `true` for a service that only sends.
     pub(super) fn is_relay_only(&self) -> bool {
         !self.publishers.is_empty() && self.handlers.is_empty() && self.sources.is_empty()
     }

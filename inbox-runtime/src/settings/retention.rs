@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::wording::out_of_range;
+use crate::wording::{in_words, out_of_range};
 
 pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(36_525 * 24);
@@ -104,6 +104,24 @@ impl Retention {
         self.purge = policy.into();
         self
     }
+
+    /// Returns one message for each value that is out of range.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.purge.iter().flat_map(PurgePolicy::problems));
+        for (name, time, min) in [
+            ("retention", self.processed, MIN_RETENTION),
+            ("Retention::stored", self.stored, Duration::ZERO),
+            ("Retention::sent", self.sent, Duration::ZERO),
+        ] {
+            if !(min..=MAX_RETENTION).contains(&time) {
+                problems.push(format!(
+                    "{name}({}) must be between {min:?} and 100 years; `Retention::forever()` keeps everything",
+                    in_words(time)
+                ));
+            }
+        }
+        problems
+    }
 }
 
 /// Sets the pace at which the purge deletes expired rows. Pass it to [`Retention::purge`].
@@ -153,7 +171,7 @@ impl PurgePolicy {
     }
 
     /// Returns one message for each value that is out of range.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if !(1..=100_000).contains(&self.rows) {
             problems.push(format!(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::RetryDelays;
 
 use crate::backoff;
+use crate::wording::out_of_range;
 
 /// Sets the delays between the attempts of a message.
 ///
@@ -31,8 +32,8 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The longest delay that a policy may have.
-    pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    /// The upper limit of every delay.
+    pub(crate) const DAY: Duration = Duration::from_hours(24);
 
     /// The delay after the first failure of a handler (default 1 s).
     #[must_use]
@@ -68,25 +69,29 @@ impl RetryPolicy {
 
     /// What contradicts itself.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        if self.first.is_zero() || self.first > self.max_delay {
-            problems.push(format!(
-                "the first retry delay of {:?} must be above zero and at most the maximum of {:?}",
-                self.first, self.max_delay
-            ));
-        }
-        if self.max_delay > Self::DAY {
-            problems.push(format!(
-                "the maximum retry delay of {:?} is more than a day",
-                self.max_delay
-            ));
-        }
+        let mut problems = Vec::from_iter(self.delay_problem());
+        let (in_memory, min) = (self.max_delay_in_memory, Duration::from_millis(1));
+        problems.extend(out_of_range(
+            "max_delay_in_memory",
+            in_memory,
+            min,
+            Self::DAY,
+        ));
         if self.max_conflict_runs == 0 {
             problems.push(
                 "max_conflict_runs(0): a handler is run at least once; give 1 or more".to_owned(),
             );
         }
         problems
+    }
+
+    pub(crate) fn delay_problem(&self) -> Option<String> {
+        let (first, max) = (self.first, self.max_delay);
+        (first.is_zero() || first > max || max > Self::DAY).then(|| {
+            format!(
+                "the first retry delay ({first:?}) must be above zero, and the maximum ({max:?}) between it and one day"
+            )
+        })
     }
 
     /// The policy of one handler, whose own delays come first.

@@ -1,162 +1,121 @@
-//! What can be wrong with sizes and times.
+//! Checks times, sizes, and the settings that depend on the database.
 
 use std::time::Duration;
 
-use crate::settings::{MAX_RETENTION, MIN_RETENTION, Settings};
-use crate::wording::{in_words, out_of_range};
+use crate::config::values::Config;
+use crate::db::InboxDatabase;
+use crate::settings::{CircuitBreaker, Settings};
+use crate::wording::{list, out_of_range};
 
-pub(super) fn times(settings: &Settings) -> Vec<String> {
-    let (ms, minutes, hours) = (
-        Duration::from_millis,
-        Duration::from_mins,
-        Duration::from_hours,
-    );
-    let in_memory = settings.retry.max_delay_in_memory;
-    let problems = [
-        out_of_range("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
-        out_of_range("commit_timeout", settings.commit_timeout, ms(10), hours(1)),
-        out_of_range(
-            "Retention::stored",
-            settings.retention.stored,
-            ms(0),
-            MAX_RETENTION,
+pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    let settings = &config.settings;
+    check_times(settings, problems);
+    check_sizes(config, problems);
+    check_pool(config, problems);
+    problems.extend(settings.retention.problems());
+    problems.extend(settings.retry.problems());
+    problems.extend(settings.breaker.iter().flat_map(CircuitBreaker::problems));
+    for (method, is_set, is_supported) in [
+        (
+            "ack_after_flush",
+            settings.ack_after_flush,
+            Db::COMMITS_ASYNCHRONOUSLY,
         ),
-        out_of_range(
-            "Retention::sent",
-            settings.retention.sent,
-            ms(0),
-            MAX_RETENTION,
-        ),
-        out_of_range(
-            "shutdown_timeout",
-            settings.shutdown_timeout,
-            ms(0),
-            hours(24),
-        ),
-        out_of_range("poll_interval", settings.poll_interval, ms(10), hours(1)),
-        settings
-            .report_interval
-            .and_then(|interval| out_of_range("report_interval", interval, ms(100), minutes(1))),
-        out_of_range("lease", settings.lease, ms(1000), hours(7 * 24)),
-        out_of_range("max_delay_in_memory", in_memory, ms(1), hours(24)),
-    ];
-    problems.into_iter().flatten().collect()
-}
-
-/// Sizes that do not fit together.
-pub(super) fn sizes(
-    concurrency: usize,
-    prefetch: usize,
-    limit: Option<usize>,
-    database: &str,
-) -> Vec<String> {
-    let mut problems = Vec::new();
-    if concurrency == 0 {
-        problems.push("concurrency(0): nothing would be processed; give 1 or more".to_owned());
+        ("listen_notify", settings.listen_notify, Db::HAS_NOTIFY),
+    ] {
+        if is_set && !is_supported {
+            problems.push(format!(
+                "{method}() is for PostgreSQL, not for {}; remove it",
+                Db::NAME
+            ));
+        }
+        if is_set && settings.behind_pooler {
+            problems.push(format!(
+                "{method}() needs to keep its session, which behind_transaction_pooler() rules out; remove one of them"
+            ));
+        }
     }
-    if prefetch == 0 {
+    if config.publishers.len() > 1 {
         problems.push(
-            "prefetch(0): nothing would be delivered; give at least the concurrency".to_owned(),
+            "`.relay(..)` was given more than once, and an outbox has one publisher; for several brokers, implement a \
+             `Publisher` that chooses by the destination"
+                .to_owned(),
         );
-    } else if prefetch < concurrency {
-        problems.push(format!(
-            "prefetch({prefetch}) is less than the concurrency of {concurrency}: workers would idle"
-        ));
     }
-    if let Some(limit) = limit.filter(|limit| concurrency > *limit) {
-        problems.push(format!(
-            "concurrency({concurrency}): {database} writes one transaction at a time, so at most {limit} is of use"
-        ));
-    }
-    problems
 }
 
-/// A pool that is too small for all who take connections from it.
-pub(super) fn connections(
-    pool: usize,
-    workers: usize,
-    has_stored: bool,
-    has_relay: bool,
-) -> Vec<String> {
-    let others = [
-        has_stored.then_some("storing"),
-        has_stored.then_some("leases"),
-        has_relay.then_some("the relay"),
-        Some("maintenance"),
-    ];
-    let others = Vec::from_iter(others.into_iter().flatten());
-    let needed = workers.saturating_add(others.len());
-    Vec::from_iter((pool < needed).then(|| {
-        format!(
+fn check_times(settings: &Settings, problems: &mut Vec<String>) {
+    let (ms, minutes) = (Duration::from_millis, Duration::from_mins);
+    let (hour, day) = (minutes(60), minutes(24 * 60));
+    for (name, value, min, max) in [
+        ("claim_timeout", settings.claim_timeout, ms(1), minutes(10)),
+        ("commit_timeout", settings.commit_timeout, ms(10), hour),
+        ("shutdown_timeout", settings.shutdown_timeout, ms(0), day),
+        ("poll_interval", settings.poll_interval, ms(10), hour),
+        ("lease", settings.lease, ms(1000), 7 * day),
+    ] {
+        problems.extend(out_of_range(name, value, min, max));
+    }
+    if let Some(value) = settings.report_interval {
+        problems.extend(out_of_range("report_interval", value, ms(100), minutes(1)));
+    }
+}
+
+fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    for (name, size) in [
+        ("concurrency", config.concurrency),
+        ("prefetch", config.prefetch),
+        ("messages_per_transaction", config.messages_per_transaction),
+    ] {
+        if size == Some(0) {
+            problems.push(format!("{name}(0) must be at least 1"));
+        }
+    }
+    let (consumers, concurrency) = (config.consumers(), config.concurrency());
+    if let Some(limit) = Db::MAX_CONCURRENCY.filter(|limit| concurrency > *limit) {
+        problems.push(format!(
+            "concurrency({concurrency}): {} writes one transaction at a time, so at most {limit} is of use",
+            Db::NAME
+        ));
+    }
+    for (name, workers) in &config.consumer_concurrency {
+        let call = format!("consumer_concurrency({name:?}, {workers})");
+        if !consumers.contains(&name.as_str()) {
+            let known = list(consumers.iter().copied());
+            problems.push(format!(
+                "{call} names no consumer; the consumers are {known}"
+            ));
+        } else if !(1..=concurrency).contains(workers) {
+            problems.push(format!(
+                "{call} must be between 1 and the concurrency of {concurrency}"
+            ));
+        }
+    }
+}
+
+/// The pool needs a connection for each worker and each background task.
+fn check_pool<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    let mut tasks = Vec::new();
+    if config.specs().any(|spec| spec.is_stored()) {
+        tasks.extend(["storing", "leases"]);
+    }
+    if !config.publishers.is_empty() {
+        tasks.push("the relay");
+    }
+    tasks.push("maintenance");
+    let workers = if config.is_relay_only() {
+        0
+    } else {
+        config.concurrency()
+    };
+    let pool = Db::pool_size(&config.pool);
+    let needed = workers.saturating_add(tasks.len());
+    if pool < needed {
+        problems.push(format!(
             "the pool has at most {pool} connections, but {workers} workers and {} for {} need {needed}; raise \
              `max_connections` or lower the concurrency",
-            others.len(),
-            others.join(", ")
-        )
-    }))
-}
-
-/// How long claims are kept must make sense by itself.
-pub(super) fn retention(retention: Duration) -> Vec<String> {
-    let given = in_words(retention);
-    if retention < MIN_RETENTION {
-        return vec![format!(
-            "retention({given}) is shorter than {}: messages would be forgotten while they are delivered again; the \
-             default is 15 days, and `Retention::forever()` keeps everything",
-            in_words(MIN_RETENTION)
-        )];
-    }
-    if retention > MAX_RETENTION {
-        return vec![format!(
-            "retention({given}) is longer than {}; to keep everything use `Retention::forever()`",
-            in_words(MAX_RETENTION)
-        )];
-    }
-    Vec::new()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_retention_that_cannot_be_meant_is_named_with_the_remedy() {
-        for (value, word) in [
-            (Duration::ZERO, "retention(0ns)"),
-            (Duration::from_secs(59), "retention(59 seconds)"),
-            (
-                Duration::from_secs(1_000_000 * 24 * 60 * 60),
-                "retention(1000000 days)",
-            ),
-            (Duration::MAX, "retention("),
-        ] {
-            let found = retention(value);
-            assert_eq!(found.len(), 1, "{found:?}");
-            for word in [word, "forever"] {
-                assert!(found[0].contains(word), "{word}: {found:?}");
-            }
-        }
-        assert!(retention(MAX_RETENTION).is_empty());
-    }
-
-    #[test]
-    fn sizes_that_do_not_fit_are_named_with_both_values() {
-        let found = [
-            sizes(8, 4, Some(1), "SQLite"),
-            connections(5, 8, false, false),
-        ]
-        .concat()
-        .join("\n");
-        for word in [
-            "prefetch(4)",
-            "concurrency(8)",
-            "at most 5 connections",
-            "need 9",
-        ] {
-            assert!(found.contains(word), "{word}: {found}");
-        }
-        assert!(sizes(4, 8, None, "PostgreSQL").is_empty());
-        assert!(connections(5, 4, false, false).is_empty());
-        assert!(connections(5, 4, false, true)[0].contains("the relay"));
+            tasks.len(),
+            tasks.join(", ")
+        ));
     }
 }

@@ -1,216 +1,168 @@
-//! What can be wrong with sources and their ids.
+//! Checks the sources, their message ids, and the handlers that listen to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{HandlerSpec, IdFrom, IdSource, Reservation, broker_side_identifier};
+use inbox_core::{IdFrom, IdSource, Peer, Source, broker_side_identifier};
 
+use crate::config::values::Config;
+use crate::db::InboxDatabase;
 use crate::process::listens_to;
-use crate::wording::list;
+use crate::wording::{list, place};
 
-/// A source as the checks see it.
-#[derive(Debug)]
-pub(super) struct SourceFacts {
-    pub(super) name: String,
-    pub(super) id_sources: Vec<IdSource>,
-    pub(super) id_scope: Option<String>,
-    pub(super) problems: Vec<String>,
-    pub(super) reservations: Vec<Reservation>,
-}
-
-pub(super) fn sources(sources: &[SourceFacts], specs: &[HandlerSpec]) -> Vec<String> {
-    let mut problems = Vec::new();
-    let mut seen = BTreeSet::new();
-    for source in sources {
-        let name = &source.name;
-        if name.trim().is_empty() {
-            problems.push("a source has an empty name".to_owned());
-        }
-        if name.contains(char::is_control) {
+pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    for (index, (name, source)) in config.sources.iter().enumerate() {
+        if name.trim().is_empty() || name.contains(char::is_control) {
             problems.push(format!(
-                "the source name {name:?} has a control character, which not every database can store with a dead \
-                 letter"
+                "the source name {name:?} is blank or has a control character, so a dead letter could not store it"
             ));
         }
-        if !seen.insert(name) {
-            problems.push(format!("two sources are named `{name}`; names are stored with dead letters, so give each its own"));
+        for problem in source_problems(config, name, &**source) {
+            problems.push(format!("source `{name}`: {problem}"));
         }
-        problems.extend(
-            source
-                .problems
-                .iter()
-                .map(|problem| format!("source `{name}`: {problem}")),
-        );
-        problems.extend(id_places(name, &source.id_sources));
-        if let Some(scope) = &source.id_scope
-            && (scope.is_empty() || scope.contains('/') || scope.contains('\0') || scope.len() > 64)
-        {
-            problems.push(format!(
-                "source `{name}`: the id scope {scope:?} must have 1 to 64 bytes and no `/`: it becomes the first part \
-                 of every id"
-            ));
-        }
-        let listened = specs.iter().any(|spec| listens_to(spec, name));
-        if !listened && !specs.is_empty() {
-            problems.push(format!(
-                "no handler listens to the source `{name}`: every message of it would become a dead letter; register \
-                 a handler for it or remove it"
-            ));
-        }
-    }
-    problems
-}
-
-/// What two sources use although only one may.
-pub(super) fn reservations(sources: &[SourceFacts]) -> Vec<String> {
-    let mut problems = Vec::new();
-    for (index, source) in sources.iter().enumerate() {
-        for reservation in &source.reservations {
-            let mut earlier = sources[..index].iter();
-            if let Some(first) = earlier.find(|other| other.reservations.contains(reservation)) {
+        check_listeners(config, name, source.capabilities().peer, problems);
+        for (other, earlier) in &config.sources[..index] {
+            if other == name {
                 problems.push(format!(
-                    "the sources `{}` and `{}` share {reservation}",
-                    first.name, source.name
+                    "two sources are named `{name}`; rename one of them"
                 ));
+            }
+            for reservation in source.reservations() {
+                if earlier.reservations().contains(&reservation) {
+                    problems.push(format!(
+                        "the sources `{other}` and `{name}` share {reservation}"
+                    ));
+                }
             }
         }
     }
-    problems
-}
-
-/// What is wrong with the places in which a source looks for a message's id, whatever its adapter is.
-fn id_places(source: &str, places: &[IdSource]) -> Vec<String> {
-    if places.is_empty() {
-        return vec![format!(
-            "source `{source}` looks for the message id nowhere: name at least one place in `id_from`"
-        )];
-    }
-    places
-        .iter()
-        .filter_map(|place| match place {
-            IdSource::Header(name) if name.is_empty() => Some(format!(
-                "source `{source}` looks for the message id in a header without a name: name it in `id_header`"
-            )),
-            IdSource::Header(name) => broker_side_identifier(name).map(|why| {
-                format!(
-                    "source `{source}` looks for the message id in the header `{name}`, but {why}: take a header that \
-                     the producer sets once per message and repeats on every retry"
-                )
-            }),
-            _ => None,
-        })
-        .collect()
-}
-
-/// A consumer that is fed by two sources must know whether one id means one message in both.
-pub(super) fn id_spaces(
-    specs: &[HandlerSpec],
-    sources: &[SourceFacts],
-    shared: &[BTreeSet<String>],
-) -> Vec<String> {
-    let mut problems = Vec::new();
-    let mut fed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for spec in specs.iter().filter(|spec| spec.id != IdFrom::CloudEvents) {
-        let of = sources
-            .iter()
-            .filter(|source| listens_to(spec, &source.name));
-        fed.entry(spec.consumer)
-            .or_default()
-            .extend(of.map(|source| source.name.as_str()));
-    }
-    for names in shared {
-        for name in names
-            .iter()
-            .filter(|name| !sources.iter().any(|source| source.name == **name))
-        {
+    let scoped = config.id_scopes.iter().map(|(name, _)| ("id_scope", name));
+    let shared = config.shared_id_spaces.iter().flatten();
+    let shared = shared.map(|name| ("shared_id_space", name));
+    let windows = config.redelivery_windows.iter();
+    let windows = windows.map(|(name, _)| ("redelivery_window", name));
+    for (method, name) in scoped.chain(shared).chain(windows) {
+        if !config.has_source(name) {
             problems.push(format!(
-                "shared_id_space names the source `{name}`, which does not exist"
+                "{method} names the source `{name}`, which does not exist"
             ));
         }
     }
-    let mut consumers_of: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (consumer, fed_by) in fed {
-        consumers_of.entry(fed_by).or_default().push(consumer);
+    check_id_spaces(config, problems);
+}
+
+fn source_problems<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    source: &dyn Source,
+) -> Vec<String> {
+    let (mut problems, id_sources) = (source.problems(), source.id_sources());
+    if id_sources.is_empty() {
+        problems.push("`id_from` needs at least one place to look for the message id".to_owned());
     }
-    for (fed_by, consumers) in consumers_of {
-        let all_scoped = fed_by.iter().all(|name| {
-            sources
-                .iter()
-                .any(|source| source.name == *name && source.id_scope.is_some())
-        });
-        let all_shared = shared
-            .iter()
-            .any(|names| fed_by.iter().all(|name| names.contains(*name)));
-        if let [first, _, ..] = Vec::from_iter(&fed_by)[..]
-            && !all_scoped
-            && !all_shared
+    for id_source in id_sources {
+        let IdSource::Header(header) = id_source else {
+            continue;
+        };
+        if header.is_empty() {
+            problems.push("`id_header` needs the name of a header".to_owned());
+        } else if let Some(reason) = broker_side_identifier(&header) {
+            problems.push(format!(
+                "the header `{header}` cannot identify a message: {reason}; use a header that the producer sets once \
+                 per message and repeats on every retry"
+            ));
+        }
+    }
+    if let Some(scope) = config.scope_of(name, source)
+        && (scope.is_empty() || scope.contains(['/', '\0']) || scope.len() > 64)
+    {
+        problems.push(format!(
+            "the id scope {scope:?} must have 1 to 64 bytes and no `/`, because it is the first part of every id"
+        ));
+    }
+    problems
+}
+
+/// Every source needs a handler. A client needs exactly one response, and a response needs a client.
+fn check_listeners<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    peer: Peer,
+    problems: &mut Vec<String>,
+) {
+    let has_client = peer == Peer::Client;
+    let mut consumers = BTreeSet::new();
+    for candidate in &config.handlers {
+        let (spec, handler) = (&candidate.spec, place(&candidate.spec));
+        if !listens_to(spec, name) {
+            continue;
+        }
+        consumers.insert(spec.consumer);
+        if has_client && spec.id != IdFrom::MessageId {
+            problems.push(format!(
+                "{handler} has an `id` of its own, so one client of source `{name}` could get another's answer; \
+                 remove it, or name its sources in `from`"
+            ));
+        }
+        if has_client && spec.is_stored() {
+            problems.push(format!(
+                "{handler} is stored, but the clients of source `{name}` wait for its answer; remove \
+                 `mode = \"stored\"`, or name its sources in `from`"
+            ));
+        } else if !has_client && candidate.requirements.needs_client() {
+            problems.push(format!(
+                "{handler} returns a `Response`, which nobody would get from source `{name}`; return `()`, or name \
+                 the endpoint of an API in `from`"
+            ));
+        }
+    }
+    if consumers.is_empty() && !config.handlers.is_empty() {
+        problems.push(format!(
+            "no handler listens to the source `{name}`: every message of it would become a dead letter; register \
+             a handler for it or remove it"
+        ));
+    }
+    if has_client && consumers.len() > 1 {
+        problems.push(format!(
+            "the clients of source `{name}` get one answer, but several consumers listen to it ({}); name the \
+             sources of each in `from`",
+            list(consumers.into_iter())
+        ));
+    }
+}
+
+/// A consumer with several sources must know whether an id means the same message in all of them.
+fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    // Groups the consumers by the names and scopes of their sources, to report each combination once.
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for consumer in config.consumers() {
+        let mut scopes = BTreeMap::new();
+        for (name, source) in &config.sources {
+            // The id of a CloudEvent includes its producer.
+            let mut specs = config.specs().filter(|spec| spec.id != IdFrom::CloudEvents);
+            if specs.any(|spec| spec.consumer == consumer && listens_to(&spec, name)) {
+                scopes.insert(name.as_str(), config.scope_of(name, &**source));
+            }
+        }
+        groups.entry(scopes).or_default().push(consumer);
+    }
+    for (scopes, consumers) in groups {
+        let names = Vec::from_iter(scopes.keys().copied());
+        let includes_all =
+            |space: &BTreeSet<String>| names.iter().all(|name| space.contains(*name));
+        let is_scoped = scopes.values().all(Option::is_some);
+        let is_shared = scopes.values().all(Option::is_none)
+            && config.shared_id_spaces.iter().any(includes_all);
+        if let [first, _, ..] = names[..]
+            && !is_scoped
+            && !is_shared
         {
             problems.push(format!(
                 "the messages of several sources ({}) all go to {}: give each handler its source, as in \
                  `from = {first:?}`. If one is meant to take them all, say whether an id means the same message in each \
-                 (`.shared_id_space({:?})`) or not (`.id_scope(source, scope)` for each)",
-                list(fed_by.iter().copied()),
+                 (`.shared_id_space({names:?})` and no scopes) or not (`.id_scope(source, scope)` for each)",
+                list(names.iter().copied()),
                 list(consumers.into_iter()),
-                Vec::from_iter(&fed_by),
             ));
         }
-    }
-    problems
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn spec(consumer: &'static str) -> HandlerSpec {
-        HandlerSpec::new(consumer, "app::handler")
-    }
-
-    fn source(name: &str) -> SourceFacts {
-        SourceFacts {
-            name: name.to_owned(),
-            id_sources: vec![IdSource::Property],
-            id_scope: None,
-            problems: vec![],
-            reservations: vec![],
-        }
-    }
-
-    #[test]
-    fn places_without_a_producers_id_are_named() {
-        let header = |name: &str| vec![IdSource::Header(name.to_owned())];
-        for (places, word) in [
-            (vec![], "id_from"),
-            (header(""), "id_header"),
-            (header("x-death"), "`x-death`"),
-        ] {
-            let facts = SourceFacts {
-                id_sources: places,
-                ..source("orders")
-            };
-            let found = sources(&[facts], &[spec("billing")]);
-            assert!(found.len() == 1 && found[0].contains(word), "{found:?}");
-        }
-        assert!(sources(&[source("orders")], &[spec("billing")]).is_empty());
-    }
-
-    #[test]
-    fn two_sources_of_one_consumer_need_a_word_about_their_ids() {
-        let two = [source("eu"), source("us")];
-        let one = [spec("billing")];
-        let found = id_spaces(&[spec("billing"), spec("stock")], &two, &[]);
-        let says = |words| found.len() == 1 && found[0].contains(words);
-        assert!(
-            says("`billing`, `stock`") && says(r#"`from = "eu"`"#),
-            "{found:?}"
-        );
-        let shared = [BTreeSet::from(["eu".to_owned(), "us".to_owned()])];
-        assert!(id_spaces(&one, &two, &shared).is_empty());
-        let scoped = ["eu", "us"].map(|name| SourceFacts {
-            id_scope: Some(name.to_owned()),
-            ..source(name)
-        });
-        assert!(id_spaces(&one, &scoped, &[]).is_empty());
-        assert!(id_spaces(&[spec("billing").from(&["eu"])], &two, &[]).is_empty());
-        assert!(id_spaces(&[spec("billing").id(IdFrom::CloudEvents)], &two, &[]).is_empty());
     }
 }

@@ -212,7 +212,6 @@ on_each_database! {
             .serve(serializable::handler())
             .state(1_u8)
             .state(2_u8)
-            .ignore(["OrderPlaced"])
             .concurrency(8)
             .prefetch(0)
             .retry(RetryPolicy::default().max_delay_in_memory(Duration::ZERO).first_delay(Duration::from_secs(60)).max_delay(Duration::from_secs(1)).max_conflict_runs(0))
@@ -234,11 +233,10 @@ on_each_database! {
         assert_reported(&refused, &["id_scope", "`nobody`"]);
         assert_reported(&refused, &["shared_id_space", "`missing`"]);
         assert_reported(&refused, &["two values of type `u8`"]);
-        assert_reported(&refused, &["`OrderPlaced` is ignored", "::charge_again`", here]);
         assert_reported(&refused, &["prefetch(0)"]);
         assert_reported(&refused, &["at most 3 connections", "need 9"]);
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
-        assert_reported(&refused, &["::from_nowhere`", here, "2s", "builder's maximum of 1s"]);
+        assert_reported(&refused, &["::from_nowhere`", here, "2s", "maximum (1s)"]);
         assert_reported(&refused, &["max_conflict_runs(0)"]);
         for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "failure_threshold(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);

@@ -1,0 +1,140 @@
+//! Each mistake is one problem that names its value, and a correct configuration has none.
+
+use std::time::Duration;
+
+use inbox_core::{
+    Handler, HandlerFuture, HandlerSpec, IdFrom, IdSource, Incoming, Isolation, Mode, NotBefore,
+    Requirements, RetryDelays, Tx,
+};
+use sqlx::Sqlite;
+use sqlx::pool::PoolOptions;
+
+use crate::brokers::MemoryBroker;
+use crate::config::InboxBuilder;
+use crate::inbox::Inbox;
+
+struct Stub(HandlerSpec);
+
+impl Handler for Stub {
+    type Db = Sqlite;
+
+    fn spec(&self) -> HandlerSpec {
+        self.0
+    }
+
+    fn requirements(&self, _: &mut Requirements) {}
+
+    fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Sqlite>) -> HandlerFuture<'a> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+}
+
+fn spec() -> HandlerSpec {
+    HandlerSpec::new("billing", "app::handler")
+}
+
+fn builder(sources: &[&str], specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
+    let pool = PoolOptions::new().max_connections(4);
+    let mut builder = Inbox::builder(pool.connect_lazy("sqlite::memory:").unwrap());
+    for name in sources {
+        builder = builder.source(*name, MemoryBroker::new().queue(name));
+    }
+    specs
+        .iter()
+        .fold(builder, |builder, spec| builder.register(Stub(*spec)))
+}
+
+fn one_source(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
+    builder(&["orders"], specs)
+}
+
+fn two_sources(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
+    builder(&["eu", "us"], specs)
+}
+
+fn retrying(delays: RetryDelays) -> InboxBuilder<Sqlite> {
+    one_source(&[spec().retry(delays)])
+}
+
+#[tokio::test]
+async fn each_mistake_is_one_problem() {
+    let ids_from = |places: &[IdSource]| {
+        let queue = MemoryBroker::new().queue("q").id_from(places.to_vec());
+        builder(&[], &[spec()]).source("orders", queue)
+    };
+    let header = |name: &str| IdSource::Header(name.to_owned());
+    let (plain, seconds) = (|| one_source(&[spec()]), Duration::from_secs);
+    let stock = HandlerSpec::new("stock", "app::other");
+    let delays = RetryDelays::new();
+    for (builder, says) in [
+        (one_source(&[spec(), spec().on(&["A"])]), "two handlers"),
+        (one_source(&[stock, spec().from(&["oders"])]), "`oders`"),
+        (
+            one_source(&[spec().isolation(Isolation::Serializable)]),
+            "serializable",
+        ),
+        (
+            one_source(&[spec().id(IdFrom::Header("x-death"))]),
+            "`x-death`",
+        ),
+        (
+            one_source(&[spec().not_before(NotBefore::Header("due"))]),
+            "not_before",
+        ),
+        (retrying(delays.first(seconds(301))), "301s"),
+        (retrying(delays.first(seconds(0))), "0ns"),
+        (retrying(delays.max_delay(seconds(1) / 2)), "500ms"),
+        (retrying(delays.max_delay(seconds(90_000))), "90000s"),
+        (ids_from(&[]), "id_from"),
+        (ids_from(&[header("")]), "id_header"),
+        (ids_from(&[header("x-death")]), "`x-death`"),
+        (two_sources(&[spec(), stock]), "`billing`, `stock`"),
+        (
+            two_sources(&[spec()]).id_scope("eu", "eu"),
+            "several sources",
+        ),
+        (
+            two_sources(&[spec()])
+                .shared_id_space(["eu", "us"])
+                .id_scope("eu", "eu"),
+            "no scopes",
+        ),
+        (plain().retention(seconds(59)), "retention(59 seconds)"),
+        (plain().retention(Duration::MAX), "Retention::forever()"),
+        (plain().concurrency(2), "concurrency(2)"),
+        (plain().listen_notify(), "PostgreSQL"),
+        (
+            one_source(&[spec().mode(Mode::Stored)]).relay(MemoryBroker::new()),
+            "the relay, maintenance need 5",
+        ),
+    ] {
+        let problems = super::problems(&builder.config);
+        assert!(
+            matches!(&problems[..], [one] if one.contains(says)),
+            "{says}: {problems:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn correct_configurations_have_no_problems() {
+    let stock = HandlerSpec::new("stock", "app::other");
+    let long = Duration::from_secs(600);
+    let (eu, us) = (
+        spec().from(&["eu"]).on(&["A"]),
+        stock.from(&["us"]).on(&["B"]),
+    );
+    for builder in [
+        one_source(&[spec().on(&["A"]), spec().on(&["B"]), stock]),
+        retrying(RetryDelays::new().first(long).max_delay(long)),
+        two_sources(&[spec()]).shared_id_space(["eu", "us"]),
+        two_sources(&[spec()])
+            .id_scope("eu", "eu")
+            .id_scope("us", "us"),
+        two_sources(&[spec().id(IdFrom::CloudEvents)]),
+        // The type is handled in one source and ignored in the other.
+        two_sources(&[eu, us]).ignore(["A"]),
+    ] {
+        assert_eq!(super::problems(&builder.config), [""; 0]);
+    }
+}
