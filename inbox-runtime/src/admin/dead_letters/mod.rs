@@ -133,10 +133,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Returns [`AdminError::NeedsForce`] if the message has a claim, and [`AdminError::Conflict`] if another open dead
     /// letter has the same message id. Also fails if the dead letter does not exist or a statement fails.
     pub async fn replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
-        let (action, work) = (
-            format!("replay dead letter {id}"),
-            self.replay_one(id, by, Force::No),
-        );
+        let action = format!("replay dead letter {id}");
+        let work = self.replay_one(id, by, Force::No);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
@@ -153,10 +151,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Fails like [`replay`](Self::replay), but never with [`AdminError::NeedsForce`].
     pub async fn force_replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
-        let (action, work) = (
-            format!("replay dead letter {id} by force"),
-            self.replay_one(id, by, Force::Yes),
-        );
+        let action = format!("replay dead letter {id} by force");
+        let work = self.replay_one(id, by, Force::Yes);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
@@ -173,10 +169,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
         // Read first, because on SQLite the audit entry waits for the transaction that may be reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
-        let (action, work) = (
-            format!("discard dead letter {id}"),
-            self.discard_one(id, by, was_open),
-        );
+        let action = format!("discard dead letter {id}");
+        let work = self.discard_one(id, by, was_open);
         self.admin
             .audited(by, action, work, |()| "deleted".to_owned())
             .await
@@ -195,19 +189,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
-        let replay = |id| async move {
+        let replay = |id, _| async move {
             Ok(self.replay_one(id, by, Force::No).await? == ReplayOutcome::Queued)
         };
-        let (action, work) = (
-            format!("replay dead letters ({filter})"),
-            self.for_each(filter, progress, replay),
-        );
+        let action = format!("replay dead letters ({filter})");
+        let work = self.for_each(filter, progress, replay);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
     }
 
     /// [Discards](Self::discard) every matching dead letter that exists at the start, one transaction each.
+    ///
+    /// A dead letter that is reopened or replayed after it was selected is kept, and reported as [`AdminError::Changed`].
     ///
     /// # Errors
     ///
@@ -219,22 +213,26 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
-        let discard = |id| async move { self.discard_one(id, by, None).await.map(|()| true) };
-        let (action, work) = (
-            format!("discard dead letters ({filter})"),
-            self.for_each(filter, progress, discard),
-        );
+        let discard = |id, was_open| async move {
+            self.discard_one(id, by, Some(was_open))
+                .await
+                .map(|()| true)
+        };
+        let action = format!("discard dead letters ({filter})");
+        let work = self.for_each(filter, progress, discard);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
     }
 
-    /// Calls `change` with the id of each matching dead letter. It returns whether it changed anything.
+    /// Calls `change` with the id of each matching dead letter, and whether it was open when it was listed.
+    ///
+    /// `change` returns whether it changed anything.
     async fn for_each<F: Future<Output = Result<bool, AdminError>>>(
         &self,
         filter: &Filter,
         mut progress: impl FnMut(Progress),
-        change: impl Fn(i64) -> F,
+        change: impl Fn(i64, bool) -> F,
     ) -> Result<BulkReport, AdminError> {
         let (mut report, mut done) = (BulkReport::default(), 0);
         let Some(newest) = self.list(&filter.clone().limit(1)).await?.entries.pop() else {
@@ -252,7 +250,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 if entry.id > newest.id {
                     break;
                 }
-                match change(entry.id).await {
+                match change(entry.id, entry.is_open()).await {
                     Ok(true) => report.changed += 1,
                     Ok(false) => report.skipped += 1,
                     Err(error) if error.concerns_one_entry() => {

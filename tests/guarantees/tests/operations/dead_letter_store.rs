@@ -529,6 +529,29 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn discarding_replayed_dead_letters_keeps_one_that_is_reopened_meanwhile() {
+        let sandbox = Db::fresh(5).await;
+        let keeper = Keeper::new(&sandbox).await;
+        let dead_letters = opened(&sandbox).await;
+        for id in ["m-1", "m-2"] {
+            let id = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
+            dead_letters.replay(id, "ada").await.unwrap();
+        }
+        // Runs after the first discard, when both have been selected.
+        let fail_again = |progress: inbox_runtime::admin::Progress| {
+            if progress.done == 1 {
+                let message = order("m-2");
+                let reopening = keeper.keep(DeadLetterReason::Rejected, &message);
+                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(reopening));
+            }
+        };
+        let replayed = Filter::new().state(DeadLetterState::Replayed);
+        let report = dead_letters.discard_all(&replayed, "ada", fail_again).await.unwrap();
+        assert!(report.changed == 1 && matches!(report.errors[..], [(_, AdminError::Changed { .. })]), "{report:?}");
+        assert_eq!(Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await, ["m-2"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_discarded_message_is_gone_and_a_new_one_when_it_comes_again() {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
