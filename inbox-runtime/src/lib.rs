@@ -131,7 +131,7 @@ pub use console::cli;
 pub use db::{InboxDatabase, MigrationError};
 pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::{Inbox, ShutdownReport};
-pub use maintenance::{migrate, migrate_tables};
+pub use maintenance::{migrate, migrate_tables, migration_sql};
 pub use observe::{LOG_FILTER, Monitor};
 pub use settings::{CircuitBreaker, PurgePolicy, Retention, RetryPolicy};
 pub use signal::shutdown_signal;

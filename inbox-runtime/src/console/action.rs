@@ -2,11 +2,12 @@
 
 use std::time::SystemTime;
 
+use super::format;
 use crate::admin::{
-    Admin, AdminError, BulkReport, Filter, OutboxSize, Progress, ReplayOutcome, ReplayRequest,
+    Admin, AdminError, BulkReport, Expired, Filter, OutboxSize, Progress, ReplayOutcome,
+    ReplayRequest,
 };
 use crate::db::InboxDatabase;
-use crate::wording::in_words;
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -24,7 +25,7 @@ pub(super) enum Action {
     ReplayProcessed {
         filter: Filter,
         id: String,
-        why: String,
+        reason: String,
     },
     RetryOutbox(i64),
     RetryAllOutbox,
@@ -78,100 +79,59 @@ impl Action {
         &self,
         admin: &Admin<Db>,
     ) -> Result<Option<Confirmation>, AdminError> {
-        let (count, text) = match self {
+        let count = self.count(admin).await?;
+        let counted = |noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        let text = match self {
             Self::Replay(_)
             | Self::RetryNow { is_bulk: false, .. }
             | Self::Resume(_)
             | Self::PauseConsumer(_)
             | Self::ResumeConsumer(_)
-            | Self::RetryOutbox(_) => {
-                return Ok(None);
-            }
-            Self::ForceReplay(id) => (
-                1,
-                format!(
-                    "replay dead letter {id} even if its id was processed, which may apply it twice"
-                ),
+            | Self::RetryOutbox(_) => return Ok(None),
+            Self::ForceReplay(id) => format!(
+                "replay dead letter {id} even if its id was processed, which may apply it twice"
             ),
-            Self::ReplayAll(filter) => {
-                let count = admin.dead_letters().count(filter).await?;
-                (
-                    count,
-                    format!("replay {} ({filter})", counted(count, "dead letter")),
-                )
-            }
-            Self::Discard(id) => (
-                1,
-                format!("permanently delete dead letter {id} and its message"),
-            ),
+            Self::ReplayAll(filter) => format!("replay {} ({filter})", counted("dead letter")),
+            Self::Discard(id) => format!("permanently delete dead letter {id} and its message"),
             Self::DiscardAll(filter) => {
-                let count = admin.dead_letters().count(filter).await?;
-                (
-                    count,
-                    format!(
-                        "permanently delete {} ({filter})",
-                        counted(count, "dead letter")
-                    ),
-                )
+                format!("permanently delete {} ({filter})", counted("dead letter"))
             }
-            Self::RetryNow { filter, .. } => {
-                let count = admin.messages().count_delayed(filter).await?;
-                (
-                    count,
-                    format!("retry {} now", counted(count, "waiting message")),
-                )
+            Self::RetryNow { .. } => format!("retry {} now", counted("waiting message")),
+            Self::Skip(head) => {
+                format!("let the ordering key continue without message {head}, out of order")
             }
-            Self::Skip(head) => (
-                1,
-                format!("let the ordering key continue without message {head}, out of order"),
-            ),
-            Self::ReplayProcessed { filter, why, .. } => {
-                let count = admin.messages().count_processed(filter).await?;
-                (
-                    count,
-                    format!(
-                        "apply {} a second time ({why})",
-                        counted(count, "processed message")
-                    ),
-                )
+            Self::ReplayProcessed { reason, .. } => {
+                let messages = counted("processed message");
+                format!("apply {messages} a second time ({reason})")
             }
             Self::RetryAllOutbox => {
-                let count = admin.outbox().size().await?.dead;
                 let more = or_more(count == OutboxSize::MAX_COUNT);
-                (
-                    count,
-                    format!(
-                        "retry {}{more} of the outbox",
-                        counted(count, "dead letter")
-                    ),
-                )
+                format!("retry {}{more} of the outbox", counted("dead letter"))
             }
             Self::RedirectOutbox { from, to } => {
-                let count = admin.outbox().count_unsent(from).await?;
-                let messages = counted(count, "unsent message");
-                (
-                    count,
-                    format!("send {messages} for `{from}` to `{to}` instead"),
-                )
+                let messages = counted("unsent message");
+                format!("send {messages} for `{from}` to `{to}` instead")
             }
-            Self::DiscardOutbox(id) => (
-                1,
-                format!("delete outbox message {id}, so that it is never sent"),
-            ),
-            Self::Purge => {
-                let expired = admin.count_expired().await?;
-                let (count, more) = (expired.rows, or_more(expired.is_capped));
-                let claims = expired
-                    .claim_retention
-                    .map(|time| format!(" (claims: {})", in_words(time)));
-                let claims = claims.unwrap_or_default();
-                (
-                    count,
-                    format!("purge {count}{more} rows that are older than their retention{claims}"),
-                )
+            Self::DiscardOutbox(id) => {
+                format!("delete outbox message {id}, so that it is never sent")
             }
+            Self::Purge => return Ok(Some(admin.count_expired().await?.into())),
         };
         Ok(Some(Confirmation { text, count }))
+    }
+
+    /// Counts the messages that a bulk action selects.
+    async fn count<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<u64, AdminError> {
+        match self {
+            Self::ReplayAll(filter) | Self::DiscardAll(filter) => {
+                admin.dead_letters().count(filter).await
+            }
+            Self::RetryNow { filter, .. } => admin.messages().count_delayed(filter).await,
+            Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
+            Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
+            Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
+            _ => Ok(1),
+        }
     }
 
     pub(super) async fn run<Db: InboxDatabase>(
@@ -202,18 +162,9 @@ impl Action {
                 .skip(*head, by)
                 .await
                 .map(|()| total(1, "skipped"))?,
-            Self::ReplayProcessed { filter, id, why } => {
-                let report = messages
-                    .replay(
-                        filter,
-                        ReplayRequest {
-                            id,
-                            by,
-                            reason: why,
-                        },
-                        progress,
-                    )
-                    .await?;
+            Self::ReplayProcessed { filter, id, reason } => {
+                let request = ReplayRequest { id, by, reason };
+                let report = messages.replay(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
             Self::RetryOutbox(id) => outbox.retry(*id, by).await.map(|()| total(1, "due now"))?,
@@ -229,6 +180,17 @@ impl Action {
             Self::ResumeConsumer(name) => total(admin.resume(name, by).await?.into(), "resumed"),
             Self::Purge => total(admin.purge(by, progress).await?, "deleted"),
         })
+    }
+}
+
+impl From<Expired> for Confirmation {
+    fn from(expired: Expired) -> Self {
+        let (count, more) = (expired.rows, or_more(expired.is_capped));
+        let mut text = format!("purge {count}{more} rows that are older than their retention");
+        if let Some(time) = expired.claim_retention {
+            text += &format!(" (claims: {})", format::span(time));
+        }
+        Self { text, count }
     }
 }
 
@@ -267,10 +229,6 @@ impl From<BulkReport> for Outcome {
 
 fn total(changed: u64, verb: &str) -> Outcome {
     Outcome::new(changed, format!("{changed} {verb}"))
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 const fn or_more(is_capped: bool) -> &'static str {

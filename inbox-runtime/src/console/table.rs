@@ -9,24 +9,30 @@ const MAX_TEXT_CHARS: usize = 200;
 
 pub(super) struct Table {
     pub(super) title: &'static str,
-    pub(super) columns: &'static [&'static str],
+    /// Empty if there are no rows.
+    pub(super) columns: Vec<&'static str>,
     pub(super) rows: Vec<Vec<Cell>>,
     /// The text to show if there are no rows.
     pub(super) when_empty: &'static str,
 }
 
 impl Table {
+    /// Takes each cell together with the name of its column.
     pub(super) fn new<const N: usize>(
         title: &'static str,
         when_empty: &'static str,
-        columns: &'static [&'static str; N],
-        rows: impl IntoIterator<Item = [Cell; N]>,
+        rows: impl IntoIterator<Item = [(&'static str, Cell); N]>,
     ) -> Self {
-        let rows = rows.into_iter().map(Vec::from).collect();
+        let (mut columns, mut cells) = (Vec::new(), Vec::new());
+        for row in rows {
+            let (names, values) = row.into_iter().unzip();
+            columns = names;
+            cells.push(values);
+        }
         Self {
             title,
             columns,
-            rows,
+            rows: cells,
             when_empty,
         }
     }
@@ -59,15 +65,17 @@ pub(super) enum Cell {
     Time(SystemTime),
 }
 
+impl From<Option<&String>> for Cell {
+    fn from(text: Option<&String>) -> Self {
+        text.map_or(Self::Empty, Self::text)
+    }
+}
+
 impl Cell {
     pub(super) fn text(text: impl Into<String>) -> Self {
         Some(text.into())
             .filter(|text| !text.is_empty())
             .map_or(Self::Empty, Self::Text)
-    }
-
-    pub(super) fn optional(text: Option<&String>) -> Self {
-        text.map_or(Self::Empty, Self::text)
     }
 
     /// Returns the whole value as one line of text.

@@ -26,267 +26,196 @@ pub(super) fn unfinished(found: &Unfinished) -> Table {
     let outbox = found.outbox;
     let unsent = outbox.pending + outbox.waiting;
     let unless_none = |count, age| if count == 0 { Empty } else { Span(age) };
-    Table::new(
-        "Unfinished",
-        "",
-        &[
-            "dead letters",
-            "waiting",
+    let row = [
+        ("dead letters", Count(found.dead_letters)),
+        ("waiting", Count(found.waiting)),
+        (
             "oldest waiting",
-            "blocked keys",
-            "outbox unsent",
-            "outbox lag",
-            "outbox dead",
-        ],
-        [[
-            Count(found.dead_letters),
-            Count(found.waiting),
             unless_none(found.waiting, found.oldest_waiting),
-            Count(found.blocked_keys),
-            Count(unsent),
-            unless_none(unsent, outbox.lag),
-            Count(outbox.dead),
-        ]],
-    )
+        ),
+        ("blocked keys", Count(found.blocked_keys)),
+        ("outbox unsent", Count(unsent)),
+        ("outbox lag", unless_none(unsent, outbox.lag)),
+        ("outbox dead", Count(outbox.dead)),
+    ];
+    Table::new("Unfinished", "", [row])
 }
 
 pub(super) fn consumers(status: &Status) -> Table {
+    let rows = status.consumers.iter().map(|(name, consumer)| {
+        let hour = consumer.last_hour();
+        [
+            ("consumer", Cell::text(consumer_name(name))),
+            ("processes", Number(consumer.processes)),
+            ("per second", Rate(consumer.per_second)),
+            ("processed", Number(hour.processed)),
+            ("duplicates", Number(hour.duplicates)),
+            ("failures", Number(hour.failures)),
+            ("dead letters", Number(hour.dead_letters)),
+        ]
+    });
     Table::new(
         "Consumers, in the last hour",
         "No inbox has reported in the last hour.",
-        &[
-            "consumer",
-            "processes",
-            "per second",
-            "processed",
-            "duplicates",
-            "failures",
-            "dead letters",
-        ],
-        status.consumers.iter().map(|(name, consumer)| {
-            let hour = consumer.last_hour();
-            [
-                Cell::text(consumer_name(name)),
-                Number(consumer.processes),
-                Rate(consumer.per_second),
-                Number(hour.processed),
-                Number(hour.duplicates),
-                Number(hour.failures),
-                Number(hour.dead_letters),
-            ]
-        }),
+        rows,
     )
 }
 
 #[cfg(feature = "cli")]
 pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Table {
-    Table::new(
-        "Consumers",
-        "No inbox has started on these tables.",
-        &[
-            "consumer",
-            "processed retention",
-            "stored retention",
-            "paused at",
-            "paused by",
-        ],
-        records.iter().map(|record| {
-            [
-                Cell::text(&record.name),
+    let rows = records.iter().map(|record| {
+        [
+            ("consumer", Cell::text(&record.name)),
+            (
+                "processed retention",
                 record.processed_retention.map_or(Empty, Span),
+            ),
+            (
+                "stored retention",
                 record.stored_retention.map_or(Empty, Span),
-                record.paused_at.map_or(Empty, Time),
-                Cell::optional(record.paused_by.as_ref()),
-            ]
-        }),
-    )
+            ),
+            ("paused at", record.paused_at.map_or(Empty, Time)),
+            ("paused by", record.paused_by.as_ref().into()),
+        ]
+    });
+    Table::new("Consumers", "No inbox has started on these tables.", rows)
 }
 
 pub(super) fn unused_subscriptions(status: &Status) -> Table {
     let or_any = |name: &Option<String>| Cell::text(name.as_deref().unwrap_or("*"));
+    let rows = status.unused_subscriptions.iter().map(|unused| {
+        [
+            ("consumer", Cell::text(&unused.consumer)),
+            ("source", or_any(&unused.source)),
+            ("type", or_any(&unused.message_type)),
+        ]
+    });
     Table::new(
         "Subscriptions without messages since the running processes started",
         "None.",
-        &["consumer", "source", "type"],
-        status.unused_subscriptions.iter().map(|unused| {
-            [
-                Cell::text(&unused.consumer),
-                or_any(&unused.source),
-                or_any(&unused.message_type),
-            ]
-        }),
+        rows,
     )
 }
 
 pub(super) fn processes(status: &Status) -> Table {
+    let rows = status.processes.iter().map(|process| {
+        let joined = |names: Vec<&str>| Cell::text(names.join(", "));
+        let sources = |are_up: bool| {
+            let is_running = process.state == ProcessState::Running;
+            let sources = process
+                .sources
+                .iter()
+                .filter(|(_, is_up)| **is_up == are_up && is_running);
+            joined(sources.map(|(name, _)| name.as_str()).collect())
+        };
+        let consumers = process.consumers.iter().map(String::as_str);
+        let consumers = consumers.chain(process.has_relay.then_some("(relay)"));
+        let state = match process.state {
+            ProcessState::Running if process.alerts.is_empty() => State("running", true),
+            ProcessState::Running => State("unhealthy", false),
+            ProcessState::Stopped => Cell::text("stopped"),
+            ProcessState::Silent => State("silent", false),
+        };
+        [
+            ("process", Cell::text(&process.name)),
+            ("state", state),
+            ("last report", Time(process.reported_at)),
+            ("sources up", sources(true)),
+            ("sources down", sources(false)),
+            ("consumers", joined(consumers.collect())),
+        ]
+    });
     Table::new(
         "Processes",
         "None has reported in the last ten minutes.",
-        &[
-            "process",
-            "state",
-            "last report",
-            "sources up",
-            "sources down",
-            "consumers",
-        ],
-        status.processes.iter().map(|process| {
-            let joined = |names: Vec<&str>| Cell::text(names.join(", "));
-            let sources = |are_up: bool| {
-                let is_running = process.state == ProcessState::Running;
-                let sources = process
-                    .sources
-                    .iter()
-                    .filter(|(_, is_up)| **is_up == are_up && is_running);
-                joined(sources.map(|(name, _)| name.as_str()).collect())
-            };
-            let consumers = process.consumers.iter().map(String::as_str);
-            [
-                Cell::text(&process.name),
-                match process.state {
-                    ProcessState::Running if process.alerts.is_empty() => State("running", true),
-                    ProcessState::Running => State("unhealthy", false),
-                    ProcessState::Stopped => Cell::text("stopped"),
-                    ProcessState::Silent => State("silent", false),
-                },
-                Time(process.reported_at),
-                sources(true),
-                sources(false),
-                joined(
-                    consumers
-                        .chain(process.has_relay.then_some("(relay)"))
-                        .collect(),
-                ),
-            ]
-        }),
+        rows,
     )
 }
 
 /// Estimates growth from the age of the oldest row, and the steady state as growth times retention.
 pub(super) fn table_stats(tables: &[TableStats]) -> Table {
-    Table::new(
-        "Tables",
-        "",
-        &[
-            "table",
-            "rows",
-            "size",
-            "rows a day",
-            "growth a day",
-            "retention",
-            "steady state",
-            "purge lag",
-        ],
-        tables.iter().map(|table| {
-            let retention = table.retention;
-            let in_time = |amount: u64, time: Option<Duration>| {
-                let span = table.oldest.filter(|span| *span >= MIN_SPAN)?;
-                Some((amount as f64 * time?.div_duration_f64(span)).round() as u64)
-            };
-            let day = Some(Duration::from_hours(24));
-            [
-                Cell::text(&table.name),
-                Number(table.rows),
-                Bytes(table.bytes),
-                in_time(table.rows, day).map_or(Empty, Number),
+    let rows = tables.iter().map(|table| {
+        let retention = table.retention;
+        let in_time = |amount: u64, time: Option<Duration>| {
+            let span = table.oldest.filter(|span| *span >= MIN_SPAN)?;
+            Some((amount as f64 * time?.div_duration_f64(span)).round() as u64)
+        };
+        let day = Some(Duration::from_hours(24));
+        [
+            ("table", Cell::text(&table.name)),
+            ("rows", Number(table.rows)),
+            ("size", Bytes(table.bytes)),
+            ("rows a day", in_time(table.rows, day).map_or(Empty, Number)),
+            (
+                "growth a day",
                 in_time(table.bytes, day).map_or(Empty, Bytes),
-                retention.map_or(Empty, Span),
+            ),
+            ("retention", retention.map_or(Empty, Span)),
+            (
+                "steady state",
                 in_time(table.bytes, retention).map_or(Empty, Bytes),
-                table.purge_lag.map_or(Empty, Span),
-            ]
-        }),
-    )
+            ),
+            ("purge lag", table.purge_lag.map_or(Empty, Span)),
+        ]
+    });
+    Table::new("Tables", "", rows)
 }
 
 pub(super) fn audit_log(entries: &[AuditEntry]) -> Table {
-    Table::new(
-        "Audit log",
-        "No changes yet.",
-        &["when", "who", "action", "result"],
-        entries.iter().map(|entry| {
-            [
-                Time(entry.started_at),
-                Cell::text(&entry.by),
-                Cell::text(&entry.action),
-                Cell::text(entry.result.as_deref().unwrap_or("running or interrupted")),
-            ]
-        }),
-    )
+    let rows = entries.iter().map(|entry| {
+        let result = entry.result.as_deref().unwrap_or("running or interrupted");
+        [
+            ("when", Time(entry.started_at)),
+            ("who", Cell::text(&entry.by)),
+            ("action", Cell::text(&entry.action)),
+            ("result", Cell::text(result)),
+        ]
+    });
+    Table::new("Audit log", "No changes yet.", rows)
 }
 
 pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
-    Table::new(
-        "Dead letters",
-        "There are none.",
-        &[
-            "id",
-            "failed",
-            "consumer",
-            "message id",
-            "reason",
-            "failure",
-        ],
-        entries.iter().map(|entry| {
-            [
-                Id(entry.id),
-                Time(entry.last_failed_at),
-                Cell::optional(entry.consumer.as_ref()),
-                Cell::optional(entry.message_id.as_ref()),
-                Cell::text(&entry.reason),
-                Cell::text(&entry.failure),
-            ]
-        }),
-    )
+    let rows = entries.iter().map(|entry| {
+        [
+            ("id", Id(entry.id)),
+            ("failed", Time(entry.last_failed_at)),
+            ("consumer", entry.consumer.as_ref().into()),
+            ("message id", entry.message_id.as_ref().into()),
+            ("reason", Cell::text(&entry.reason)),
+            ("failure", Cell::text(&entry.failure)),
+        ]
+    });
+    Table::new("Dead letters", "There are none.", rows)
 }
 
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
-    Table::new(
-        "Dead letter",
-        "",
-        &[
-            "id",
-            "state",
-            "reason",
-            "consumer",
-            "source",
-            "message id",
-            "type",
-            "handler",
-            "attempts",
-            "first failed",
-            "last failed",
-            "replayed",
-            "replayed by",
-            "size",
-        ],
-        [[
-            Id(entry.id),
-            match (entry.is_open(), is_processed) {
-                (true, _) if entry.replays > 0 => {
-                    State("open: it failed again after its replay", false)
-                }
-                (true, _) => State("open", false),
-                (false, Some(true)) => State("replayed and processed", true),
-                (false, Some(false)) => Cell::text("replayed, and waits for its handler"),
-                (false, None) if entry.message_id.is_none() => {
-                    Cell::text("replayed; if that fails, it gets a new id")
-                }
-                (false, None) => Cell::text("replayed"),
-            },
-            Cell::text(&entry.reason),
-            Cell::optional(entry.consumer.as_ref()),
-            Cell::text(&entry.source),
-            Cell::optional(entry.message_id.as_ref()),
-            Cell::optional(entry.message_type.as_ref()),
-            Cell::optional(entry.handler.as_ref()),
-            Number(entry.attempts.into()),
-            Time(entry.first_failed_at),
-            Time(entry.last_failed_at),
-            entry.replayed_at.map_or(Empty, Time),
-            Cell::optional(entry.replayed_by.as_ref()),
-            Bytes(entry.payload_bytes),
-        ]],
-    )
+    let state = match (entry.is_open(), is_processed) {
+        (true, _) if entry.replays > 0 => State("open: it failed again after its replay", false),
+        (true, _) => State("open", false),
+        (false, Some(true)) => State("replayed and processed", true),
+        (false, Some(false)) => Cell::text("replayed, and waits for its handler"),
+        (false, None) if entry.message_id.is_none() => {
+            Cell::text("replayed; if that fails, it gets a new id")
+        }
+        (false, None) => Cell::text("replayed"),
+    };
+    let row = [
+        ("id", Id(entry.id)),
+        ("state", state),
+        ("reason", Cell::text(&entry.reason)),
+        ("consumer", entry.consumer.as_ref().into()),
+        ("source", Cell::text(&entry.source)),
+        ("message id", entry.message_id.as_ref().into()),
+        ("type", entry.message_type.as_ref().into()),
+        ("handler", entry.handler.as_ref().into()),
+        ("attempts", Number(entry.attempts.into())),
+        ("first failed", Time(entry.first_failed_at)),
+        ("last failed", Time(entry.last_failed_at)),
+        ("replayed", entry.replayed_at.map_or(Empty, Time)),
+        ("replayed by", entry.replayed_by.as_ref().into()),
+        ("size", Bytes(entry.payload_bytes)),
+    ];
+    Table::new("Dead letter", "", [row])
 }
 
 /// Returns advice on how to resolve a dead letter.
@@ -322,94 +251,63 @@ pub(super) fn headers(envelope: &Envelope) -> Table {
     ];
     let properties = properties
         .into_iter()
-        .filter_map(|(name, value)| Some([Cell::text(name), Cell::text(value.as_ref()?)]));
+        .filter_map(|(name, value)| Some((name, value.clone()?)));
     let headers = envelope.headers.entries().map(|(name, value)| {
-        let value = value.unwrap_or_default();
-        [
-            Cell::text(name),
-            Cell::text(
-                str::from_utf8(value)
-                    .map_or_else(|_| value.escape_ascii().to_string(), str::to_owned),
-            ),
-        ]
+        let bytes = value.unwrap_or_default();
+        match str::from_utf8(bytes) {
+            Ok(text) => (name, text.to_owned()),
+            Err(_) => (name, bytes.escape_ascii().to_string()),
+        }
     });
+    let row = |(name, value)| [("name", Cell::text(name)), ("value", Cell::text(value))];
     Table::new(
         "Headers",
         "It has none.",
-        &["name", "value"],
-        properties.chain(headers),
+        properties.chain(headers).map(row),
     )
 }
 
 pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
-    Table::new(
-        "Waiting for their next attempt",
-        "There are none.",
-        &[
-            "id",
-            "consumer",
-            "message id",
-            "ordering key",
-            "attempts",
-            "due",
-            "failure",
-        ],
-        entries.iter().map(|entry| {
-            [
-                Id(entry.id),
-                Cell::text(&entry.consumer),
-                Cell::text(&entry.message_id),
-                Cell::optional(entry.ordering_key.as_ref()),
-                Number(entry.attempts.into()),
-                Time(entry.next_attempt_at),
-                Cell::optional(entry.failure.as_ref()),
-            ]
-        }),
-    )
+    let rows = entries.iter().map(|entry| {
+        [
+            ("id", Id(entry.id)),
+            ("consumer", Cell::text(&entry.consumer)),
+            ("message id", Cell::text(&entry.message_id)),
+            ("ordering key", entry.ordering_key.as_ref().into()),
+            ("attempts", Number(entry.attempts.into())),
+            ("due", Time(entry.next_attempt_at)),
+            ("failure", entry.failure.as_ref().into()),
+        ]
+    });
+    Table::new("Waiting for their next attempt", "There are none.", rows)
 }
 
 pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
-    Table::new(
-        "Blocked ordering keys",
-        "There are none.",
-        &[
-            "head",
-            "consumer",
-            "ordering key",
-            "message id",
-            "waiting",
-            "dead letter",
-            "failure",
-        ],
-        keys.iter().map(|key| {
-            let letter = key.dead_letter.as_ref();
-            [
-                Id(key.head),
-                Cell::text(&key.consumer),
-                Cell::text(&key.ordering_key),
-                Cell::text(&key.message_id),
-                Number(key.waiting),
-                letter.map_or(Empty, |letter| Id(letter.id)),
-                Cell::optional(letter.map(|letter| &letter.failure)),
-            ]
-        }),
-    )
+    let rows = keys.iter().map(|key| {
+        let letter = key.dead_letter.as_ref();
+        [
+            ("head", Id(key.head)),
+            ("consumer", Cell::text(&key.consumer)),
+            ("ordering key", Cell::text(&key.ordering_key)),
+            ("message id", Cell::text(&key.message_id)),
+            ("waiting", Number(key.waiting)),
+            ("dead letter", letter.map_or(Empty, |letter| Id(letter.id))),
+            ("failure", letter.map(|letter| &letter.failure).into()),
+        ]
+    });
+    Table::new("Blocked ordering keys", "There are none.", rows)
 }
 
 pub(super) fn stored(entries: &[StoredEntry]) -> Table {
-    Table::new(
-        "Processed stored messages",
-        "There are none.",
-        &["received", "consumer", "message id", "type"],
-        entries.iter().map(|entry| {
-            [
-                Time(entry.received_at),
-                Cell::text(&entry.consumer),
-                Cell::text(&entry.message_id),
-                Cell::optional(entry.message_type.as_ref()),
-            ]
-        }),
-    )
+    let rows = entries.iter().map(|entry| {
+        [
+            ("received", Time(entry.received_at)),
+            ("consumer", Cell::text(&entry.consumer)),
+            ("message id", Cell::text(&entry.message_id)),
+            ("type", entry.message_type.as_ref().into()),
+        ]
+    });
+    Table::new("Processed stored messages", "There are none.", rows)
 }
 
 /// The states of unsent messages with their names, the most urgent first.
@@ -421,32 +319,20 @@ pub(super) const OUTBOX_STATES: [(&str, OutboxState); 4] = [
 ];
 
 pub(super) fn outbox(entries: &[(&'static str, OutboxEntry)]) -> Table {
-    Table::new(
-        "Outbox",
-        "Nothing is unsent.",
-        &[
-            "id",
-            "state",
-            "written",
-            "destination",
-            "holds key",
-            "attempts",
-            "failure",
-        ],
-        entries.iter().map(|(state, entry)| {
-            [
-                Id(entry.id),
-                if *state == "dead" {
-                    State(state, false)
-                } else {
-                    Cell::text(*state)
-                },
-                Time(entry.created_at),
-                Cell::text(&entry.destination),
-                Cell::optional(entry.held_key.as_ref()),
-                Number(entry.attempts.into()),
-                Cell::optional(entry.failure.as_ref()),
-            ]
-        }),
-    )
+    let rows = entries.iter().map(|(state, entry)| {
+        let state = match *state {
+            "dead" => State(state, false),
+            _ => Cell::text(*state),
+        };
+        [
+            ("id", Id(entry.id)),
+            ("state", state),
+            ("written", Time(entry.created_at)),
+            ("destination", Cell::text(&entry.destination)),
+            ("holds key", entry.held_key.as_ref().into()),
+            ("attempts", Number(entry.attempts.into())),
+            ("failure", entry.failure.as_ref().into()),
+        ]
+    });
+    Table::new("Outbox", "Nothing is unsent.", rows)
 }

@@ -1,10 +1,10 @@
 //! Creates or upgrades the inbox tables.
 
 use futures_util::future::BoxFuture;
-use inbox_core::Tables;
+use inbox_core::{InvalidTableNames, Tables};
 use sqlx::Pool;
 
-use crate::db::{InboxDatabase, MigrationError};
+use crate::db::{InboxDatabase, MigrationError, migrations};
 
 /// Creates or upgrades the inbox tables under their default names.
 ///
@@ -28,6 +28,31 @@ pub async fn migrate_tables<Db: InboxDatabase>(
     tables: &Tables,
 ) -> Result<(), MigrationError> {
     migrate_boxed(pool, tables).await
+}
+
+/// Returns the SQL of each migration, oldest first, for use with your own migration tool.
+///
+/// `inbox migrate --print` prints the same text.
+///
+/// # Errors
+///
+/// Returns an error if a table or schema name is invalid.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{InboxDatabase, InvalidTableNames, Tables};
+/// # fn example<Db: InboxDatabase>() -> Result<(), InvalidTableNames> {
+/// for sql in inbox_runtime::migration_sql::<Db>(&Tables::default())? {
+///     println!("{sql}");
+/// }
+/// # Ok(()) }
+/// ```
+pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, InvalidTableNames> {
+    tables.check()?;
+    let numbered = (1..).zip(migrations::<Db>(Db::MIGRATIONS, tables));
+    let text = |(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n");
+    Ok(numbered.map(text).collect())
 }
 
 #[inline(never)] // See `precompiled`.

@@ -11,7 +11,7 @@ pub(crate) use consumers::ConsumerRecords;
 pub(crate) use inspect::inspect;
 #[cfg(not(test))]
 pub(crate) use migrate::migrate_boxed;
-pub use migrate::{migrate, migrate_tables};
+pub use migrate::{migrate, migrate_tables, migration_sql};
 pub(crate) use purge::Purge;
 pub(crate) use reporter::Reporter;
 pub(crate) use reports::Retentions;

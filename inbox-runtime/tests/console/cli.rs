@@ -109,7 +109,7 @@ on_each_database! {
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
         assert_eq!(asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"], "invoices");
         for changed in [1, 0] {
-            let replay = "stored replay --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --why vat --yes";
+            let replay = "stored replay --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
             assert_eq!(asked(url, replay, 0).await["changed"], changed);
         }
         scene.until(2, "ledger WHERE msg_id = 'ok-2'").await;

@@ -236,7 +236,7 @@ pub(super) enum Stored {
         replay_id: String,
         /// The reason, for the record
         #[arg(long)]
-        why: String,
+        reason: String,
     },
 }
 

@@ -121,9 +121,9 @@ pub(super) fn confirm(what: &str) -> bool {
         return false;
     }
     let _ = write!(stderr(), "This will {}. Continue? [y/N] ", line(what));
-    let mut answer = String::new();
-    let is_confirmed = stdin().read_line(&mut answer).is_ok()
-        && matches!(&*answer.trim().to_lowercase(), "y" | "yes");
+    let mut reply = String::new();
+    let is_confirmed = stdin().read_line(&mut reply).is_ok()
+        && matches!(&*reply.trim().to_lowercase(), "y" | "yes");
     if !is_confirmed {
         print_error("Nothing was done.");
     }

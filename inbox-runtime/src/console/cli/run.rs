@@ -19,11 +19,11 @@ use crate::admin::{Admin, DeadLetterState, Filter, Progress};
 use crate::console::action::Action;
 use crate::console::dashboard::Dashboard;
 use crate::console::{format, tables};
-use crate::db::{InboxDatabase, migrations};
-use crate::maintenance::migrate_tables;
+use crate::db::InboxDatabase;
+use crate::maintenance::{migrate_tables, migration_sql};
 use crate::signal::shutdown_signal;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How many errors of a bulk action are printed.
 const MAX_ERRORS_SHOWN: usize = 10;
@@ -38,12 +38,7 @@ pub(super) async fn run<Db: InboxDatabase>(
     tables.check()?;
     let is_ok = match command {
         CliCommand::Migrate { print: true, after } => {
-            let all = (1..)
-                .zip(migrations::<Db>(Db::MIGRATIONS, &tables))
-                .skip(after);
-            let sql = String::from_iter(
-                all.map(|(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n")),
-            );
+            let sql = String::from_iter(migration_sql::<Db>(&tables)?.into_iter().skip(after));
             output.print(sql.trim_end());
             output.value("sql", sql);
             true
@@ -51,11 +46,11 @@ pub(super) async fn run<Db: InboxDatabase>(
         CliCommand::Migrate { .. } => {
             let pool = connect::<Db>(options).await?;
             migrate_tables(&pool, &tables).await?;
+            let version = migration_sql::<Db>(&tables)?.len();
             output.print(&format!(
-                "The tables are up to date, at migration {}.",
-                Db::MIGRATIONS.len()
+                "The tables are up to date, at migration {version}."
             ));
-            output.value("migration", Db::MIGRATIONS.len());
+            output.value("migration", version);
             true
         }
         CliCommand::Check => check::<Db>(&mut output, options).await?,
@@ -86,16 +81,16 @@ async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxEr
         url += "statement-cache-capacity=0";
     }
     // A pool would keep trying, and then say only that its time is up.
-    let connecting = tokio::time::timeout(CONNECT_LIMIT, Db::Connection::connect(&url)).await;
-    let connected =
-        connecting.map_err(|_| format!("the database did not answer within {CONNECT_LIMIT:?}"))?;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, Db::Connection::connect(&url)).await;
+    let connected = connecting
+        .map_err(|_| format!("the database did not answer within {CONNECT_TIMEOUT:?}"))?;
     connected
         .map_err(|error| format!("the database cannot be reached: {error}"))?
         .close()
         .await?;
     Ok(PoolOptions::new()
         .max_connections(4)
-        .acquire_timeout(CONNECT_LIMIT)
+        .acquire_timeout(CONNECT_TIMEOUT)
         .connect_lazy(&url)?)
 }
 
@@ -241,11 +236,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Stored(Stored::Replay {
                 filter,
                 replay_id,
-                why,
+                reason,
             }) => Action::ReplayProcessed {
                 filter: filter.build(),
                 id: replay_id,
-                why,
+                reason,
             },
             CliCommand::Outbox(Outbox::Retry(target)) => target
                 .id
@@ -409,11 +404,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 fn operator_name(options: &Options) -> Result<String, BoxError> {
     // A container often has none of the variables.
     let whoami = || {
-        let answer = Command::new("whoami")
+        let reply = Command::new("whoami")
             .output()
             .ok()
-            .filter(|answer| answer.status.success())?;
-        Some(String::from_utf8(answer.stdout).ok()?.trim().to_owned())
+            .filter(|reply| reply.status.success())?;
+        Some(String::from_utf8(reply.stdout).ok()?.trim().to_owned())
     };
     let login = || {
         let mut named = ["SUDO_USER", "USER", "USERNAME"]

@@ -58,7 +58,7 @@ impl Command {
     }
 }
 
-fn failed(why: &str) -> ExitCode {
-    print_error(&format!("error: {why}"));
+fn failed(message: &str) -> ExitCode {
+    print_error(&format!("error: {message}"));
     ExitCode::from(2)
 }

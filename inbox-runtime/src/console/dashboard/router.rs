@@ -100,13 +100,13 @@ impl<Db: InboxDatabase> Dashboard<Db> {
                 "the dashboard has no login, so it is not served on {address}; bind 127.0.0.1, or nest its router behind yours"
             )));
         }
-        let only_here =
+        let loopback_only =
             async |request: Request, next: Next| match is_loopback_host(request.headers()) {
                 true => next.run(request).await,
                 false => (StatusCode::MISDIRECTED_REQUEST, "ask for localhost").into_response(),
             };
         tokio::select! {
-            ended = axum::serve(listener, self.router().layer(from_fn(only_here))) => ended,
+            ended = axum::serve(listener, self.router().layer(from_fn(loopback_only))) => ended,
             () = shutdown => Ok(()),
         }
     }
@@ -139,9 +139,9 @@ impl<Db: InboxDatabase> Dashboard<Db> {
                 .await
                 .map(|page| Html(page.0).into_response()),
         };
-        token.protect(response.unwrap_or_else(|PageError(status, why)| {
+        token.protect(response.unwrap_or_else(|PageError(status, message)| {
             let content = html! {
-                div.banner.bad role="alert" { h1 { "That did not work" } p { (line(&why)) } }
+                div.banner.bad role="alert" { h1 { "That did not work" } p { (line(&message)) } }
                 p { a href=(page_request.params.without("done").link()) { "Go back" } }
             };
             (
@@ -159,7 +159,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         page_request: &PageRequest<'_>,
         token: &Token,
     ) -> Result<Response, PageError> {
-        let forbidden = |why: &str| PageError(StatusCode::FORBIDDEN, why.to_owned());
+        let forbidden = |message: &str| PageError(StatusCode::FORBIDDEN, message.to_owned());
         let by = page_request
             .by
             .ok_or_else(|| forbidden("you may only read here"))?;
