@@ -4,12 +4,12 @@ use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
 
 /// One mistake.
-pub(crate) struct Finding {
+pub(crate) struct Diagnostic {
     tokens: TokenStream,
     message: String,
 }
 
-impl Finding {
+impl Diagnostic {
     /// A mistake in `tokens`; all of them are underlined.
     pub(crate) fn new(tokens: impl ToTokens, message: impl Into<String>) -> Self {
         Self {
@@ -43,34 +43,34 @@ impl Finding {
 /// All findings of one definition, in source order.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
-    findings: Vec<Finding>,
+    diagnostics: Vec<Diagnostic>,
 }
 
 impl Diagnostics {
-    pub(crate) fn push(&mut self, finding: Finding) {
-        self.findings.push(finding);
+    pub(crate) fn push(&mut self, diagnostic: Diagnostic) {
+        self.diagnostics.push(diagnostic);
     }
 
-    pub(crate) fn extend(&mut self, findings: impl IntoIterator<Item = Finding>) {
-        self.findings.extend(findings);
+    pub(crate) fn extend(&mut self, diagnostics: impl IntoIterator<Item = Diagnostic>) {
+        self.diagnostics.extend(diagnostics);
     }
 
     /// How many were found so far.
     pub(crate) fn count(&self) -> usize {
-        self.findings.len()
+        self.diagnostics.len()
     }
 
     pub(crate) fn into_tokens(self) -> TokenStream {
-        self.findings
+        self.diagnostics
             .into_iter()
-            .map(Finding::into_tokens)
+            .map(Diagnostic::into_tokens)
             .collect()
     }
 
     #[cfg(test)]
     pub(crate) fn into_pairs(self) -> impl Iterator<Item = (String, TokenStream)> {
-        self.findings
+        self.diagnostics
             .into_iter()
-            .map(|finding| (finding.message, finding.tokens))
+            .map(|diagnostic| (diagnostic.message, diagnostic.tokens))
     }
 }

@@ -27,8 +27,8 @@ pub(crate) fn generate(
     let mut args = Args::parse(args, diag);
     let root = args.root.take().unwrap_or(root);
     let handler = check::handler(&function, args, diag);
-    if let Some(finding) = check::shadowing(&function, item) {
-        diag.push(finding);
+    if let Some(diagnostic) = check::shadowing(&function, item) {
+        diag.push(diagnostic);
         // A companion would add an error for each use of what it hides.
         return TokenStream::new();
     }

@@ -1,7 +1,7 @@
 //! Parameters by position: the message, the transaction or the steps, then extractors.
 
 use super::model::{Parameters, Transaction};
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use crate::syntax::{attributes, types};
 use quote::{ToTokens, quote};
 use syn::{FnArg, Pat, PatType, Signature, Type};
@@ -17,14 +17,14 @@ pub(crate) fn by_role<'f>(
 ) -> Option<Parameters<'f>> {
     if let Some(FnArg::Receiver(receiver)) = signature.inputs.first() {
         diag.push(
-            Finding::new(receiver, "an inbox handler cannot take `self`")
+            Diagnostic::new(receiver, "an inbox handler cannot take `self`")
                 .help("move it out of the `impl` block and take the object as `State<T>`"),
         );
         return None;
     }
     if let Some(variadic) = &signature.variadic {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 variadic.dots,
                 "an inbox handler has a fixed number of parameters",
             )
@@ -35,14 +35,14 @@ pub(crate) fn by_role<'f>(
     let wrong_steps = misplaced_steps(&parameters, takes_batch);
     for (position, parameter) in parameters.iter().enumerate() {
         check_any_role(parameter, diag);
-        if let Some(finding) =
+        if let Some(diagnostic) =
             misplaced(position, &parameters, takes_batch).filter(|_| wrong_steps.is_none())
         {
-            diag.push(finding);
+            diag.push(diagnostic);
         }
     }
-    if let Some(finding) = wrong_steps {
-        diag.push(finding);
+    if let Some(diagnostic) = wrong_steps {
+        diag.push(diagnostic);
         return None;
     }
     match parameters.as_slice() {
@@ -79,7 +79,7 @@ fn check_any_role(parameter: &PatType, diag: &mut Diagnostics) {
         .filter(|attr| attributes::mentions(attr, "cfg"))
     {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 attr,
                 "`cfg` on a parameter of an inbox handler is not supported",
             )
@@ -88,7 +88,7 @@ fn check_any_role(parameter: &PatType, diag: &mut Diagnostics) {
     }
     if let Some(opaque) = types::impl_trait(&parameter.ty) {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 opaque,
                 "`impl Trait` makes the handler generic: the runtime needs one concrete type",
             )
@@ -101,15 +101,15 @@ fn check_any_role(parameter: &PatType, diag: &mut Diagnostics) {
 pub(crate) fn no_self_type(ty: &Type, diag: &mut Diagnostics) {
     if let Some(found) = types::self_in(ty) {
         diag.push(
-            Finding::new(found, "`Self` has no meaning in a free function")
+            Diagnostic::new(found, "`Self` has no meaning in a free function")
                 .help("name the type, and move the handler out of the `impl` block"),
         );
     }
 }
 
-fn no_parameters(signature: &Signature) -> Finding {
+fn no_parameters(signature: &Signature) -> Diagnostic {
     let name = &signature.ident;
-    Finding::new(
+    Diagnostic::new(
         parenthesized(signature),
         "an inbox handler takes a message and a transaction",
     )
@@ -118,16 +118,16 @@ fn no_parameters(signature: &Signature) -> Finding {
     ))
 }
 
-fn one_parameter(signature: &Signature, only: &PatType) -> Finding {
+fn one_parameter(signature: &Signature, only: &PatType) -> Diagnostic {
     let name = &signature.ident;
     if types::is_mut_reference(&only.ty) {
-        return Finding::new(
+        return Diagnostic::new(
             parenthesized(signature),
             format!("`{name}` has no message parameter"),
         )
         .help("add `message: M` before the transaction");
     }
-    Finding::new(parenthesized(signature), format!("`{name}` has no transaction parameter"))
+    Diagnostic::new(parenthesized(signature), format!("`{name}` has no transaction parameter"))
         .help("add `tx: &mut Tx<Postgres>` after the message; work done outside it is not rolled back with the claim")
 }
 
@@ -139,7 +139,7 @@ fn parenthesized(signature: &Signature) -> impl ToTokens {
 }
 
 /// What is wrong with a parameter for its position. The transaction is recognised by its `&mut`.
-fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Option<Finding> {
+fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Option<Diagnostic> {
     let [message, transaction, further @ ..] = parameters else {
         return None;
     };
@@ -152,7 +152,7 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
     let swapped = types::is_mut_reference(&message.ty) && !in_place && late.is_none();
     match position {
         0 if swapped => Some(
-            Finding::new(&message.ty, "the message comes first, then the transaction")
+            Diagnostic::new(&message.ty, "the message comes first, then the transaction")
                 .help("swap the two parameters"),
         ),
         0 if takes_batch => not_a_batch(message).or_else(|| by_reference(message, "batch")),
@@ -165,7 +165,7 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
             (late == Some(position - 2)).then(|| late_transaction(parameter, transaction, message))
         }
         MAX_PARAMETERS => Some(
-            Finding::new(
+            Diagnostic::new(
                 parameter,
                 format!(
                     "an inbox handler takes at most {} extractors",
@@ -179,7 +179,7 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
 }
 
 /// Steps are the second parameter, by value, of a handler of single messages that takes no transaction.
-fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Finding> {
+fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Diagnostic> {
     fn unborrowed(parameter: &PatType) -> &Type {
         types::reference(&parameter.ty).map_or(&parameter.ty, |reference| &reference.elem)
     }
@@ -191,19 +191,19 @@ fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Finding
         .iter()
         .find(|one| types::looks_like_ours(unborrowed(one)));
     Some(if let Some(transaction) = transaction {
-        Finding::new(&transaction.ty, "a handler with steps gets its transaction after them")
+        Diagnostic::new(&transaction.ty, "a handler with steps gets its transaction after them")
             .help("remove this parameter, and write `let mut tx = steps.begin().await;` behind the last step")
     } else if position != 1 {
-        Finding::new(&steps.ty, "the steps must be the second parameter")
+        Diagnostic::new(&steps.ty, "the steps must be the second parameter")
             .help("the message comes first, then the steps, then extractors")
     } else if types::reference(&steps.ty).is_some() {
-        Finding::new(
+        Diagnostic::new(
             &steps.ty,
             "the steps are passed by value: `begin` ends them",
         )
         .help(format!("write `{}`", types::spelled(unborrowed(steps))))
     } else if takes_batch {
-        Finding::new(
+        Diagnostic::new(
             &steps.ty,
             "a handler with `batch(..)` cannot take steps: an answer belongs to one message",
         )
@@ -214,11 +214,11 @@ fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Finding
 }
 
 /// Many messages, but not as a handler of batches gets them.
-fn not_a_batch(messages: &PatType) -> Option<Finding> {
+fn not_a_batch(messages: &PatType) -> Option<Diagnostic> {
     let message = types::listed(&messages.ty)?;
     let found = types::spelled(&messages.ty);
     Some(
-        Finding::new(
+        Diagnostic::new(
             &messages.ty,
             format!("a handler with `batch(..)` takes `Batch<M>`, found `{found}`"),
         )
@@ -226,7 +226,7 @@ fn not_a_batch(messages: &PatType) -> Option<Finding> {
     )
 }
 
-fn by_reference(message: &PatType, what: &str) -> Option<Finding> {
+fn by_reference(message: &PatType, what: &str) -> Option<Diagnostic> {
     let reference = types::reference(&message.ty)?;
     let sign = if reference.mutability.is_some() {
         "&mut"
@@ -234,13 +234,13 @@ fn by_reference(message: &PatType, what: &str) -> Option<Finding> {
         "&"
     };
     Some(
-        Finding::new(reference, format!("the {what} is passed by value"))
+        Diagnostic::new(reference, format!("the {what} is passed by value"))
             .help(format!("remove the `{sign}`")),
     )
 }
 
 /// The second parameter is no `&mut`.
-fn not_borrowed(second: &PatType) -> Finding {
+fn not_borrowed(second: &PatType) -> Diagnostic {
     let name = name_of(second).unwrap_or_else(|| "tx".to_owned());
     let borrowed = types::reference(&second.ty);
     let ty = borrowed.map_or(&*second.ty, |reference| &*reference.elem);
@@ -255,30 +255,30 @@ fn not_borrowed(second: &PatType) -> Finding {
             true => types::spelled(ty),
             false => "Tx<Postgres>".to_owned(),
         };
-        return Finding::new(&second.ty, what).help(format!("`{name}: &mut {ours}`"));
+        return Diagnostic::new(&second.ty, what).help(format!("`{name}: &mut {ours}`"));
     }
-    let finding = Finding::new(&second.ty, "the second parameter must be the transaction");
+    let diagnostic = Diagnostic::new(&second.ty, "the second parameter must be the transaction");
     if types::mentions_transaction(ty) {
-        return finding.help(
+        return diagnostic.help(
             "`tx: &mut Tx<Postgres>` in its place; work done outside it is not rolled back with the claim",
         );
     }
-    finding.help("add `tx: &mut Tx<Postgres>` after the message")
+    diagnostic.help("add `tx: &mut Tx<Postgres>` after the message")
 }
 
 /// The transaction is borrowed, but twice or for longer than a call.
-fn wrongly_borrowed(transaction: &PatType) -> Option<Finding> {
+fn wrongly_borrowed(transaction: &PatType) -> Option<Diagnostic> {
     let reference = types::reference(&transaction.ty)?;
     if let Some(inner) = types::reference(&reference.elem) {
         return Some(
-            Finding::new(&transaction.ty, "the transaction is borrowed once")
+            Diagnostic::new(&transaction.ty, "the transaction is borrowed once")
                 .help(format!("write `&mut {}`", types::spelled(&inner.elem))),
         );
     }
     let is_static = |lifetime: &&syn::Lifetime| lifetime.ident == "static";
     let lifetime = reference.lifetime.as_ref().filter(is_static)?;
     Some(
-        Finding::new(
+        Diagnostic::new(
             lifetime,
             "the transaction is lent for one call, it cannot be borrowed for `'static`",
         )
@@ -287,17 +287,17 @@ fn wrongly_borrowed(transaction: &PatType) -> Option<Finding> {
 }
 
 /// A `&mut` behind the transaction.
-fn surplus_reference(parameter: &PatType) -> Finding {
+fn surplus_reference(parameter: &PatType) -> Diagnostic {
     let borrowed = types::reference(&parameter.ty).map(|reference| &*reference.elem);
     if let Some(extractor) = borrowed.filter(|ty| types::looks_like_extractor(ty)) {
-        return Finding::new(&parameter.ty, "extractors are passed by value")
+        return Diagnostic::new(&parameter.ty, "extractors are passed by value")
             .help(format!("write `{}`", types::spelled(extractor)));
     }
-    Finding::new(&parameter.ty, "a handler gets one transaction")
+    Diagnostic::new(&parameter.ty, "a handler gets one transaction")
         .help("remove this parameter; `tx.savepoint()` nests inside the one there is")
 }
 
-fn late_transaction(late: &PatType, second: &PatType, first: &PatType) -> Finding {
+fn late_transaction(late: &PatType, second: &PatType, first: &PatType) -> Diagnostic {
     let call = |parameter, unnamed: &str| {
         name_of(parameter).map_or_else(|| unnamed.to_owned(), |name| format!("`{name}`"))
     };
@@ -309,7 +309,7 @@ fn late_transaction(late: &PatType, second: &PatType, first: &PatType) -> Findin
         let second = call(second, "the second parameter");
         format!("move {transaction} before {second}")
     };
-    Finding::new(&late.ty, "the transaction must be the second parameter").help(remedy)
+    Diagnostic::new(&late.ty, "the transaction must be the second parameter").help(remedy)
 }
 
 fn name_of(parameter: &PatType) -> Option<String> {

@@ -1,6 +1,6 @@
 //! A handler's name is also that of its companion type, which hides any crate, module or type of that name.
 
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::HandlerFn;
 use crate::syntax::types;
 use proc_macro2::{Spacing, TokenStream, TokenTree};
@@ -13,13 +13,13 @@ const PRIMITIVES: [&str; 17] = [
 ];
 
 /// The mistake, if the function shows that its name means something else already. The rest of the module is not seen.
-pub(crate) fn shadowing(function: &HandlerFn, item: &TokenStream) -> Option<Finding> {
+pub(crate) fn shadowing(function: &HandlerFn, item: &TokenStream) -> Option<Diagnostic> {
     let name = function.name.unraw().to_string();
     let hides = |what: &str, or_else: &str| {
         let headline = format!(
             "the handler `{name}` would hide the {what} `{name}`: it needs the name for `{name}::handler()`"
         );
-        Some(Finding::new(&function.name, headline).help(format!(
+        Some(Diagnostic::new(&function.name, headline).help(format!(
             "rename the function, e.g. `handle_{}`{or_else}",
             name.to_lowercase()
         )))

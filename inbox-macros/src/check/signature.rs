@@ -2,7 +2,7 @@
 
 use super::model::Handler;
 use super::parameters;
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use crate::parse::{Args, HandlerFn};
 use crate::syntax::types;
 use proc_macro2::TokenStream;
@@ -45,7 +45,7 @@ pub(crate) fn handler<'f>(
 fn only_once(function: &HandlerFn, diag: &mut Diagnostics) {
     for attr in function.repeated() {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 attr,
                 format!("`{}` already has `#[inbox_handler]`", function.name),
             )
@@ -60,12 +60,12 @@ fn modifiers(signature: &Signature, diag: &mut Diagnostics) {
         && signature.asyncness.is_none()
     {
         diag.push(
-            Finding::new(constness, "an inbox handler cannot be `const`").help("remove `const`"),
+            Diagnostic::new(constness, "an inbox handler cannot be `const`").help("remove `const`"),
         );
     }
     if let Safety::Unsafe(unsafety) = &signature.safety {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 unsafety,
                 "an inbox handler cannot be `unsafe`: the runtime calls it",
             )
@@ -74,14 +74,14 @@ fn modifiers(signature: &Signature, diag: &mut Diagnostics) {
     }
     if let Some(abi) = &signature.abi {
         diag.push(
-            Finding::new(abi, "an inbox handler cannot have an ABI")
+            Diagnostic::new(abi, "an inbox handler cannot have an ABI")
                 .help(format!("remove `{}`", abi_text(abi))),
         );
     }
     // A `const fn` must lose its `const` first.
     if signature.asyncness.is_none() && signature.constness.is_none() {
         diag.push(
-            Finding::new(signature.fn_token, "an inbox handler must be `async`")
+            Diagnostic::new(signature.fn_token, "an inbox handler must be `async`")
                 .help(format!("`async fn {}(..)`", signature.ident)),
         );
     }
@@ -97,7 +97,7 @@ fn abi_text(abi: &syn::Abi) -> String {
 fn name(signature: &Signature, diag: &mut Diagnostics) {
     if signature.ident == "main" {
         diag.push(
-            Finding::new(&signature.ident, "a handler cannot be called `main`")
+            Diagnostic::new(&signature.ident, "a handler cannot be called `main`")
                 .help("name it after what it does, and register it in `main`"),
         );
     }
@@ -109,20 +109,20 @@ fn generics(signature: &Signature, diag: &mut Diagnostics) {
         return;
     }
     let brackets = angle_bracketed(signature);
-    let finding = if params
+    let diagnostic = if params
         .iter()
         .all(|param| matches!(param, GenericParam::Lifetime(_)))
     {
-        Finding::new(brackets, "an inbox handler cannot name lifetimes")
+        Diagnostic::new(brackets, "an inbox handler cannot name lifetimes")
             .help("write `&mut Tx<Postgres>`")
     } else {
-        Finding::new(
+        Diagnostic::new(
             brackets,
             "an inbox handler cannot be generic: the runtime needs one concrete message type",
         )
         .help("write one handler per message type around a generic helper")
     };
-    diag.push(finding);
+    diag.push(diagnostic);
 }
 
 fn angle_bracketed(signature: &Signature) -> TokenStream {
@@ -147,7 +147,7 @@ fn where_clause(signature: &Signature, diag: &mut Diagnostics) {
         && !clause.predicates.is_empty()
     {
         diag.push(
-            Finding::new(clause, "an inbox handler cannot have a `where` clause").help(
+            Diagnostic::new(clause, "an inbox handler cannot have a `where` clause").help(
                 "remove it: nothing is generic here, so the bound is either true or an error",
             ),
         );
@@ -158,7 +158,7 @@ fn where_clause(signature: &Signature, diag: &mut Diagnostics) {
 fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Type> {
     let ReturnType::Type(_, ty) = &signature.output else {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 &signature.ident,
                 "an inbox handler must return `Result<(), E>`",
             )
@@ -169,7 +169,7 @@ fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Ty
     parameters::no_self_type(ty, diag);
     if let Type::Never(never) = types::peel(ty) {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 never,
                 "an inbox handler must return `Result<(), E>`, found `!`",
             )
@@ -180,7 +180,7 @@ fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Ty
         && signature.asyncness.is_some()
     {
         diag.push(
-            Finding::new(
+            Diagnostic::new(
                 opaque,
                 "an inbox handler cannot return `impl Trait`: the runtime has to name the type",
             )
@@ -193,7 +193,7 @@ fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Ty
 fn body(function: &HandlerFn, diag: &mut Diagnostics) {
     if let Some(semicolon) = &function.semicolon {
         diag.push(
-            Finding::new(semicolon.to_token_stream(), "an inbox handler needs a body")
+            Diagnostic::new(semicolon.to_token_stream(), "an inbox handler needs a body")
                 .help("write the body here; a method of a trait cannot be a handler"),
         );
     }

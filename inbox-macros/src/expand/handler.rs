@@ -84,7 +84,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         .any(|attr| attributes::mentions(attr, "deprecated"))
         .then(|| quote_spanned!(first=> #[allow(deprecated)]));
     // The user may have imported by itself what the generated code finds through the imported root.
-    let qualified = matches!(root, Root::Given(_))
+    let qualified = matches!(root, Root::SeenOptions(_))
         .then(|| quote_spanned!(first=> #[allow(unused_qualifications)]));
     // A type that is not in scope is one error if the compiler's advice is the same in both places where it stands:
     // to add a type parameter behind the name of the function, and here behind `impl`.

@@ -12,7 +12,7 @@ impl Root {
     pub(crate) fn import(&self) -> Option<TokenStream> {
         match self {
             Self::Crate(_) => None,
-            Self::Given(path) => {
+            Self::SeenOptions(path) => {
                 let place = path.span();
                 let name = Ident::new(IMPORTED, place);
                 // Marked as generated, because clippy has an opinion on visibilities.
@@ -29,7 +29,7 @@ impl Root {
                 colons: Some(Token![::](span)),
                 name: Ident::new(name, span),
             },
-            Self::Given(_) => At {
+            Self::SeenOptions(_) => At {
                 colons: None,
                 name: Ident::new(IMPORTED, span),
             },

@@ -2,7 +2,7 @@
 
 use super::batch::Batch;
 use super::options::{AttrOption, OPTIONS};
-use super::reader::{self, Given, Target};
+use super::reader::{self, SeenOptions, Target};
 use super::retry::Retry;
 use super::unknown;
 use super::values::{
@@ -15,7 +15,7 @@ use super::values::{
     root::Root,
     stored::{self, Mode, OnDeadLetter},
 };
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenStream};
 use std::time::Duration;
 use syn::ext::IdentExt;
@@ -62,7 +62,7 @@ impl Args {
         }
         if args.batch.is_some() && args.own_transaction == Some(true) {
             diag.push(
-                Finding::new(
+                Diagnostic::new(
                     args.key("own_transaction"),
                     "`own_transaction` contradicts `batch(..)`: the messages of a batch share one transaction",
                 )
@@ -79,21 +79,22 @@ impl Args {
     }
 
     /// One finding, however many options need the mode; none if the mode itself has a mistake.
-    fn without_stored_mode(&self, read: &Given) -> Option<Finding> {
+    fn without_stored_mode(&self, read: &SeenOptions) -> Option<Diagnostic> {
         let key = self.key("on_dead_letter").or(self.key("not_before"))?;
         let verb = match self.mode {
             Some(Mode::Inline) => "write",
             None if read.lacks("mode") => "add",
             _ => return None,
         };
-        let finding = Finding::new(key, format!("`{key}` has no effect on an inline handler"));
-        Some(finding.help(format!("{verb} `mode = \"stored\"`, or remove `{key}`")))
+        let diagnostic =
+            Diagnostic::new(key, format!("`{key}` has no effect on an inline handler"));
+        Some(diagnostic.help(format!("{verb} `mode = \"stored\"`, or remove `{key}`")))
     }
 
-    fn without_order(&self, read: &Given) -> Option<Finding> {
+    fn without_order(&self, read: &SeenOptions) -> Option<Diagnostic> {
         let key = self.key("on_dead_letter")?;
         (self.mode == Some(Mode::Stored) && read.lacks("order_by")).then(|| {
-            Finding::new(
+            Diagnostic::new(
                 key,
                 "`on_dead_letter` has no effect without `order_by`: no message waits for another",
             )
@@ -109,7 +110,7 @@ impl Target for Args {
         key: &Ident,
         input: ParseStream<'_>,
         diag: &mut Diagnostics,
-    ) -> Result<(), Finding> {
+    ) -> Result<(), Diagnostic> {
         match option.name {
             "batch" => self
                 .batch
@@ -122,7 +123,7 @@ impl Target for Args {
         }
     }
 
-    fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Finding> {
+    fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Diagnostic> {
         match option.name {
             "consumer" => self.consumer = Some(consumer::read(option, value)?),
             "on" => self.on = Some(names::read(option, value)?),
@@ -145,11 +146,11 @@ impl Target for Args {
     }
 }
 
-fn missing_consumer(has_options: bool) -> Finding {
+fn missing_consumer(has_options: bool) -> Diagnostic {
     let remedy = if has_options {
         "add `consumer = \"...\"`"
     } else {
         "write `#[inbox_handler(consumer = \"billing\")]`; the name is stored with every claimed message"
     };
-    Finding::at_attribute("`#[inbox_handler]` needs a consumer name").help(remedy)
+    Diagnostic::at_attribute("`#[inbox_handler]` needs a consumer name").help(remedy)
 }

@@ -3,7 +3,7 @@
 use super::options::AttrOption;
 use super::reader::{self, Target};
 use super::values::{duration, number};
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenTree};
 use quote::{ToTokens, quote};
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) struct Batch {
 }
 
 impl Target for Batch {
-    fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Finding> {
+    fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Diagnostic> {
         match part.name {
             "max" => self.max = Some(number::read(part, value, &number::MESSAGES)?),
             _ => self.linger = Some(duration::read(part, value, &duration::LINGER)?),
@@ -35,7 +35,7 @@ impl Batch {
         key: &Ident,
         input: ParseStream<'_>,
         diag: &mut Diagnostics,
-    ) -> Result<(), Finding> {
+    ) -> Result<(), Diagnostic> {
         let parts = reader::parentheses(whole, key, meant, input)?;
         let read = reader::read(Some(whole), parts.stream(), self, diag);
         if read.lacks("max") {
@@ -45,7 +45,7 @@ impl Batch {
                 "add `max = 100`".to_owned()
             };
             diag.push(
-                Finding::new(
+                Diagnostic::new(
                     quote!(#key #parts),
                     "`batch` needs `max`, the most messages of one call",
                 )

@@ -1,6 +1,6 @@
 //! The annotated item, read leniently: the body stays tokens, because the compiler reports what is wrong in it.
 
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use crate::syntax::types;
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 use syn::ext::IdentExt;
@@ -30,12 +30,12 @@ impl HandlerFn {
         };
         match parser.parse2(without_body(item)) {
             Ok(Ok(function)) => Some(function),
-            Ok(Err(finding)) => {
-                diag.extend(finding);
+            Ok(Err(diagnostic)) => {
+                diag.extend(diagnostic);
                 None
             }
             Err(error) => {
-                diag.push(Finding::at(error.span(), error.to_string()));
+                diag.push(Diagnostic::at(error.span(), error.to_string()));
                 None
             }
         }
@@ -84,7 +84,7 @@ fn without_body(item: TokenStream) -> TokenStream {
 }
 
 /// A function, or what else it is, or nothing if the compiler reports it anyway.
-fn read(input: ParseStream<'_>) -> Result<HandlerFn, Option<Finding>> {
+fn read(input: ParseStream<'_>) -> Result<HandlerFn, Option<Diagnostic>> {
     let attrs = input.call(Attribute::parse_outer).map_err(|_| None)?;
     let vis: Visibility = input.parse().map_err(|_| None)?;
     let Some(name) = function_name(&input.fork()) else {
@@ -118,7 +118,7 @@ fn function_name(input: ParseStream<'_>) -> Option<Ident> {
     input.parse().ok()
 }
 
-fn not_a_function(input: ParseStream<'_>) -> Option<Finding> {
+fn not_a_function(input: ParseStream<'_>) -> Option<Diagnostic> {
     // `unsafe impl`, `unsafe trait` and `auto trait` are recognised by the second word.
     let ahead = input.fork();
     let _ = ahead.parse::<Option<Token![unsafe]>>();
@@ -148,9 +148,9 @@ fn not_a_function(input: ParseStream<'_>) -> Option<Finding> {
         "mod" => "annotate each handler inside the module",
         _ => "annotate `async fn name(message: M, tx: &mut Tx<Postgres>) -> Result<(), E>`",
     };
-    let finding = Finding::new(
+    let diagnostic = Diagnostic::new(
         keyword,
         format!("`#[inbox_handler]` goes on a function, found {found}"),
     );
-    Some(finding.help(remedy))
+    Some(diagnostic.help(remedy))
 }

@@ -3,7 +3,7 @@
 use super::options::{self, AttrOption, OPTIONS};
 use super::unknown;
 use super::values::literal;
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::ext::IdentExt;
@@ -14,7 +14,7 @@ use syn::{Expr, ExprLit, Lit, LitStr, Token, token};
 /// What options are read into: the attribute's arguments, or the parentheses of one option.
 pub(crate) trait Target {
     /// Checks and stores the value of `option = value`.
-    fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Finding>;
+    fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Diagnostic>;
 
     /// Reads `option(..)`, from behind its name. Only the attribute itself has such options.
     fn nested(
@@ -23,14 +23,14 @@ pub(crate) trait Target {
         _key: &Ident,
         _input: ParseStream<'_>,
         _diag: &mut Diagnostics,
-    ) -> Result<(), Finding> {
+    ) -> Result<(), Diagnostic> {
         Ok(())
     }
 }
 
 /// The names that were given in one list of options, right or wrong.
 #[derive(Default)]
-pub(crate) struct Given {
+pub(crate) struct SeenOptions {
     /// The option whose parentheses hold the list.
     whole: Option<&'static AttrOption>,
     pub(crate) seen: Vec<&'static str>,
@@ -43,15 +43,15 @@ pub(crate) fn read(
     tokens: TokenStream,
     target: &mut dyn Target,
     diag: &mut Diagnostics,
-) -> Given {
-    let mut given = Given {
+) -> SeenOptions {
+    let mut given = SeenOptions {
         whole,
-        ..Given::default()
+        ..SeenOptions::default()
     };
     let read = |input: ParseStream<'_>| {
         while !input.is_empty() {
-            if let Err(finding) = given.option(input, target, diag) {
-                diag.push(finding);
+            if let Err(diagnostic) = given.option(input, target, diag) {
+                diag.push(diagnostic);
                 rest_of_option(input);
             }
             diag.extend(comma(input).err());
@@ -59,12 +59,12 @@ pub(crate) fn read(
         Ok(())
     };
     if let Err(error) = read.parse2(tokens) {
-        diag.push(Finding::at(error.span(), error.to_string()));
+        diag.push(Diagnostic::at(error.span(), error.to_string()));
     }
     given
 }
 
-impl Given {
+impl SeenOptions {
     /// Whether the option is missing, and no unknown word could be a misspelling of it.
     pub(crate) fn lacks(&self, name: &str) -> bool {
         self.unknown.is_empty() && !self.seen.contains(&name)
@@ -83,7 +83,7 @@ impl Given {
         input: ParseStream<'_>,
         target: &mut dyn Target,
         diag: &mut Diagnostics,
-    ) -> Result<(), Finding> {
+    ) -> Result<(), Diagnostic> {
         let starts_an_option =
             input.peek(syn::Ident::peek_any) && !input.peek(Lit) && !input.peek2(Token![::]);
         let Some(key) = starts_an_option
@@ -96,20 +96,20 @@ impl Given {
         let name = key.unraw().to_string();
         let Some(option) = options::named(self.options(), &name) else {
             let (written, name) = hyphenated(key, name, input);
-            let finding = match self.whole {
-                None => Finding::new(written, format!("unknown option `{name}`"))
+            let diagnostic = match self.whole {
+                None => Diagnostic::new(written, format!("unknown option `{name}`"))
                     .help(unknown::remedy(&name)),
-                Some(whole) => Finding::new(
+                Some(whole) => Diagnostic::new(
                     written,
                     format!("unknown option `{name}` of `{}`", whole.name),
                 )
                 .help(unknown::remedy_within(whole, &name, count(input))),
             };
             self.unknown.push(name);
-            return Err(finding);
+            return Err(diagnostic);
         };
         if self.seen.contains(&option.name) {
-            return Err(Finding::new(key, format!("`{name}` is given twice")).help("keep one"));
+            return Err(Diagnostic::new(key, format!("`{name}` is given twice")).help("keep one"));
         }
         self.seen.push(option.name);
         if !option.parts.is_empty() {
@@ -122,9 +122,9 @@ impl Given {
     }
 
     /// Something that is no option, where one should begin.
-    fn bare_value(&self, input: ParseStream<'_>) -> Finding {
+    fn bare_value(&self, input: ParseStream<'_>) -> Diagnostic {
         if input.peek(Token![,]) {
-            return Finding::at(input.span(), "expected an option before `,`")
+            return Diagnostic::at(input.span(), "expected an option before `,`")
                 .help("remove the comma");
         }
         let is_path = input.peek(syn::Ident::peek_any) && !input.peek(Lit);
@@ -153,7 +153,7 @@ impl Given {
             }
             (_, main) => format!("`{}`", main.map_or("option = value", |main| main.example)),
         };
-        Finding::new(found, format!("expected `option = value`, found {what}")).help(remedy)
+        Diagnostic::new(found, format!("expected `option = value`, found {what}")).help(remedy)
     }
 }
 
@@ -172,11 +172,11 @@ fn hyphenated(key: Ident, mut name: String, input: ParseStream<'_>) -> (TokenStr
 }
 
 /// The value behind `=`.
-fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Expr, Finding> {
+fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Expr, Diagnostic> {
     let name = option.name;
     let ends = |input: ParseStream<'_>| input.is_empty() || input.peek(Token![,]);
     if ends(input) {
-        return Err(Finding::new(key, format!("`{name}` needs a value"))
+        return Err(Diagnostic::new(key, format!("`{name}` needs a value"))
             .help(format!("`{}`", option.example)));
     }
     if !input.peek(Token![=]) || input.peek(Token![==]) || input.peek(Token![=>]) {
@@ -185,7 +185,7 @@ fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Exp
     let equals = input.parse::<Token![=]>().ok();
     if ends(input) {
         return Err(
-            Finding::new(quote!(#key #equals), format!("`{name}` needs a value"))
+            Diagnostic::new(quote!(#key #equals), format!("`{name}` needs a value"))
                 .help(format!("`{}`", option.example)),
         );
     }
@@ -216,17 +216,17 @@ fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Exp
                     format!("`{}`", option.example),
                 ),
             };
-            Err(Finding::new(given, headline).help(remedy))
+            Err(Diagnostic::new(given, headline).help(remedy))
         }
     }
 }
 
 /// `consumer("billing")`, `consumer: "billing"` or `consumer "billing"`.
-fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Finding {
+fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Diagnostic {
     let headline = format!("`{}` is written with `=`", option.name);
     let is_list = input.peek(token::Paren);
     let Ok(found) = input.parse::<TokenTree>() else {
-        return Finding::at(input.span(), headline);
+        return Diagnostic::at(input.span(), headline);
     };
     let (found, given) = signs(found, input);
     let given = given.and_then(|given| match given {
@@ -237,7 +237,7 @@ fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Finding {
         Some(value) => format!("`{} = {value}`", option.name),
         None => format!("`{}`", option.example),
     };
-    Finding::new(found, headline).help(remedy)
+    Diagnostic::new(found, headline).help(remedy)
 }
 
 /// What stands where something else should, and the value in it or behind it.
@@ -264,25 +264,25 @@ pub(crate) fn parentheses(
     key: &Ident,
     meant: fn(TokenTree) -> Option<String>,
     input: ParseStream<'_>,
-) -> Result<Group, Finding> {
+) -> Result<Group, Diagnostic> {
     let headline = format!("`{}` is written with parentheses", option.name);
     if input.is_empty() || input.peek(Token![,]) {
-        return Err(Finding::new(key, headline).help(format!("`{}`", option.example)));
+        return Err(Diagnostic::new(key, headline).help(format!("`{}`", option.example)));
     }
     let in_parentheses = input.peek(token::Paren);
     let (found, given) = match input.parse::<TokenTree>() {
         Ok(TokenTree::Group(group)) if in_parentheses => return Ok(group),
         Ok(found) => signs(found, input),
-        Err(_) => return Err(Finding::at(input.span(), headline)),
+        Err(_) => return Err(Diagnostic::at(input.span(), headline)),
     };
     let remedy = given
         .and_then(meant)
         .unwrap_or_else(|| format!("`{}`", option.example));
-    Err(Finding::new(found, headline).help(remedy))
+    Err(Diagnostic::new(found, headline).help(remedy))
 }
 
 /// The comma between two options.
-fn comma(input: ParseStream<'_>) -> Result<(), Finding> {
+fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
     if input.is_empty() || input.parse::<Token![,]>().is_ok() {
         return Ok(());
     }
@@ -291,7 +291,7 @@ fn comma(input: ParseStream<'_>) -> Result<(), Finding> {
     if let TokenTree::Ident(option) = &next {
         // Reading goes on with this option.
         return Err(
-            Finding::new(option, format!("expected `,` before `{option}`"))
+            Diagnostic::new(option, format!("expected `,` before `{option}`"))
                 .help(format!("write `, {option}`")),
         );
     }
@@ -302,7 +302,7 @@ fn comma(input: ParseStream<'_>) -> Result<(), Finding> {
         ";" => "write `,`".to_owned(),
         _ => format!("remove `{found}`, or write `, option = value`"),
     };
-    Err(Finding::new(next, format!("expected `,`, found `{found}`")).help(remedy))
+    Err(Diagnostic::new(next, format!("expected `,`, found `{found}`")).help(remedy))
 }
 
 /// Takes the tokens before the next comma.

@@ -3,7 +3,7 @@
 use super::options::AttrOption;
 use super::reader::{self, Target};
 use super::values::{duration, literal};
-use crate::diag::{Diagnostics, Finding};
+use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenTree};
 use quote::{ToTokens, quote};
 use std::time::Duration;
@@ -23,7 +23,7 @@ struct Delay {
 }
 
 impl Target for Retry {
-    fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Finding> {
+    fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Diagnostic> {
         let (delay, limits) = match part.name {
             "first" => (&mut self.first, &duration::FIRST_DELAY),
             _ => (&mut self.max_delay, &duration::MAX_DELAY),
@@ -53,12 +53,12 @@ impl Retry {
         key: &Ident,
         input: ParseStream<'_>,
         diag: &mut Diagnostics,
-    ) -> Result<(), Finding> {
+    ) -> Result<(), Diagnostic> {
         let parts = reader::parentheses(whole, key, meant, input)?;
         let read = reader::read(Some(whole), parts.stream(), self, diag);
         if read.lacks("first") && read.lacks("max_delay") {
             diag.push(
-                Finding::new(
+                Diagnostic::new(
                     quote!(#key #parts),
                     "`retry` needs `first` or `max_delay`, the delays between the runs",
                 )
@@ -69,19 +69,21 @@ impl Retry {
         Ok(())
     }
 
-    fn contradiction(&self) -> Option<Finding> {
+    fn contradiction(&self) -> Option<Diagnostic> {
         let (first, max_delay) = (self.first.as_ref()?, self.max_delay.as_ref()?);
         if first.duration <= max_delay.duration {
             return None;
         }
-        let (at_first, at_most) = (first.text()?, max_delay.text()?);
+        let (first_text, max_text) = (first.text()?, max_delay.text()?);
         Some(
-            Finding::new(
+            Diagnostic::new(
                 &first.written,
-                format!("the first delay of `{at_first}` is longer than the maximum, `{at_most}`"),
+                format!(
+                    "the first delay of `{first_text}` is longer than the maximum, `{max_text}`"
+                ),
             )
             .help(format!(
-                "write `max_delay = \"{at_first}\"`, or a shorter `first`"
+                "write `max_delay = \"{first_text}\"`, or a shorter `first`"
             )),
         )
     }

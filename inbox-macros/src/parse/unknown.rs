@@ -33,7 +33,7 @@ const ATTEMPTS: &[&str] = &["max", "maximum", "limit", "up_to", "times", "count"
 const CRON: &str = r#"source("nightly", Cron::new("settle", "0 2 * * *"))"#;
 
 /// Words that name a setting of the whole inbox, and the method of the builder that sets it.
-const OF_THE_BUILDER: [(&str, &str); 10] = [
+const BUILDER_SETTINGS: [(&str, &str); 10] = [
     ("concurrency", "concurrency(4)"),
     ("workers", "concurrency(4)"),
     ("prefetch", "prefetch(8)"),
@@ -69,7 +69,7 @@ pub(crate) fn remedy(unknown: &str) -> String {
         return r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#
             .to_owned();
     }
-    if let Some((_, method)) = OF_THE_BUILDER.iter().find(|(name, _)| *name == word) {
+    if let Some((_, method)) = BUILDER_SETTINGS.iter().find(|(name, _)| *name == word) {
         return format!("this belongs to the runtime builder: `.{method}`");
     }
     for whole in OPTIONS {

@@ -1,6 +1,6 @@
 //! The documentation's table of options is the parser's.
 
-use super::support::findings;
+use super::support::diagnostics;
 use crate::parse::options::OPTIONS;
 use std::path::Path;
 
@@ -28,7 +28,7 @@ fn the_table_of_options_is_the_parsers() {
 
 #[test]
 fn the_error_that_is_shown_is_the_macros() {
-    let found = findings(
+    let found = diagnostics(
         "#[inbox_handler(consumer = \"billing\")] async fn charge(order: OrderPlaced) -> Result<(), E> { Ok(()) }",
     );
     let [(headline, help, _)] = found.as_slice() else {

@@ -53,11 +53,11 @@ pub(super) type Expected<'s> = (&'s str, &'s str, &'s str);
 /// Underlined when no token of the source fits.
 pub(super) const ATTRIBUTE: &str = "<the attribute>";
 
-pub(super) fn findings(source: &str) -> Vec<(String, String, String)> {
+pub(super) fn diagnostics(source: &str) -> Vec<(String, String, String)> {
     let (args, item) = split(source);
     let mut diag = Diagnostics::default();
     stages::generate(args, &item, Root::Crate("inbox_core"), &mut diag);
-    let finding = |(message, tokens): (String, proc_macro2::TokenStream)| {
+    let diagnostic = |(message, tokens): (String, proc_macro2::TokenStream)| {
         let (headline, help) = message.split_once("\nhelp: ").unwrap_or((&message, ""));
         let tokens: Vec<_> = tokens.into_iter().collect();
         let underlined = match (tokens.first(), tokens.last()) {
@@ -68,11 +68,11 @@ pub(super) fn findings(source: &str) -> Vec<(String, String, String)> {
         };
         (headline.to_owned(), help.to_owned(), underlined.to_owned())
     };
-    diag.into_pairs().map(finding).collect()
+    diag.into_pairs().map(diagnostic).collect()
 }
 
 pub(super) fn assert_findings(source: &str, expected: &[Expected<'_>]) {
-    let found = findings(source);
+    let found = diagnostics(source);
     let found: Vec<Expected<'_>> = found
         .iter()
         .map(|(headline, help, at)| (&**headline, &**help, &**at))

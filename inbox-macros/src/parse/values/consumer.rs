@@ -1,14 +1,14 @@
 //! The name of a consumer, which is stored with every message that it processed.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use syn::{Expr, LitStr};
 
 /// The width of the column.
 const MAX_CHARS: usize = 128;
 
-pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding> {
+pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnostic> {
     let unquoted = literal::last_name(value)
         .filter(|name| !name.contains(char::is_uppercase))
         .unwrap_or_else(|| "billing".to_owned());
@@ -19,15 +19,15 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding>
     let name = text.value();
     let trimmed = name.trim();
     let pick = r#"pick a stable name such as `"billing"`; messages are deduplicated per consumer"#;
-    let finding = if name.is_empty() {
-        Finding::new(&text, "the consumer name is empty").help(pick)
+    let diagnostic = if name.is_empty() {
+        Diagnostic::new(&text, "the consumer name is empty").help(pick)
     } else if trimmed.is_empty() {
-        Finding::new(&text, "the consumer name is blank").help(pick)
+        Diagnostic::new(&text, "the consumer name is blank").help(pick)
     } else if trimmed != name {
-        Finding::new(&text, "the consumer name starts or ends with white space")
+        Diagnostic::new(&text, "the consumer name starts or ends with white space")
             .help(format!("write `\"{}\"`", trimmed.escape_debug()))
     } else if let Some(offender) = name.chars().find(|letter| !is_allowed(*letter)) {
-        Finding::new(
+        Diagnostic::new(
             &text,
             format!("the consumer name contains `{}`", offender.escape_debug()),
         )
@@ -37,7 +37,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding>
         ))
     } else if name.len() > MAX_CHARS {
         let length = name.len();
-        Finding::new(
+        Diagnostic::new(
             &text,
             format!(
                 "the consumer name has {length} characters, at most {MAX_CHARS} fit the inbox table"
@@ -47,7 +47,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Finding>
     } else {
         return Ok(text);
     };
-    Err(finding)
+    Err(diagnostic)
 }
 
 const fn is_allowed(letter: char) -> bool {

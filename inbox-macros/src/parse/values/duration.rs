@@ -1,7 +1,7 @@
 //! Durations: a whole number and a unit.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -83,11 +83,11 @@ pub(crate) fn read(
     option: &AttrOption,
     value: &Expr,
     limits: &Limits,
-) -> Result<Duration, Finding> {
+) -> Result<Duration, Diagnostic> {
     let name = option.name;
     let write = |text: Option<&str>| format!("`{name} = \"{}\"`", text.unwrap_or(limits.example));
     let zero = |given: &str| {
-        Finding::new(value, (limits.zero)(&given.escape_debug().to_string()))
+        Diagnostic::new(value, (limits.zero)(&given.escape_debug().to_string()))
             .help(limits.instead_of_zero)
     };
     let number = match literal::literal(value) {
@@ -112,7 +112,7 @@ pub(crate) fn read(
         if in_millis(&given) == Some(0) {
             return Err(zero(&number));
         }
-        return Err(Finding::new(value, what).help(write(meant(&given, limits).as_deref())));
+        return Err(Diagnostic::new(value, what).help(write(meant(&given, limits).as_deref())));
     }
     let text = literal::string(option, value, &format!("write {}", write(None)))?;
     let given = text.value();
@@ -122,7 +122,7 @@ pub(crate) fn read(
         Err(what) => {
             let with_unit = || meant(&format!("{given}{}", limits.unit), limits);
             let instead = meant(&given, limits).or_else(with_unit);
-            Err(Finding::new(&text, what).help(write(instead.as_deref())))
+            Err(Diagnostic::new(&text, what).help(write(instead.as_deref())))
         }
     }
 }

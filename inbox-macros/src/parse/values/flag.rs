@@ -1,11 +1,11 @@
 //! `true` or `false`.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use syn::{Expr, Lit};
 
-pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<bool, Finding> {
+pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<bool, Diagnostic> {
     let name = option.name;
     let found = match literal::literal(value) {
         Some(Lit::Bool(flag)) => return Ok(flag.value),
@@ -19,7 +19,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<bool, Finding> {
         _ => true,
     };
     Err(
-        Finding::new(value, format!("`{name}` takes `true` or `false`, {found}"))
+        Diagnostic::new(value, format!("`{name}` takes `true` or `false`, {found}"))
             .help(format!("write `{name} = {meant}`")),
     )
 }

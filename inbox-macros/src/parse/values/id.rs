@@ -2,7 +2,7 @@
 
 use super::place::{self, Examples, Place};
 use super::{literal, no_identity};
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use crate::parse::suggest::{self, snake_case};
 use syn::{Expr, LitStr};
@@ -16,7 +16,7 @@ pub(crate) enum IdFrom {
 const FORMS: &str = r#"the id sources are `"message_id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
 
 impl IdFrom {
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let instead = place::called(value)
             .or_else(|| {
                 literal::last_name(value)
@@ -47,14 +47,14 @@ impl IdFrom {
     }
 }
 
-fn plain(text: &LitStr, given: &str) -> Result<IdFrom, Finding> {
+fn plain(text: &LitStr, given: &str) -> Result<IdFrom, Diagnostic> {
     match given {
         "message_id" => return Ok(IdFrom::MessageId),
         "cloudevents" => return Ok(IdFrom::CloudEvents),
         _ => {}
     }
     if given.trim().is_empty() {
-        return Err(Finding::new(text, "the id source is empty").help(FORMS));
+        return Err(Diagnostic::new(text, "the id source is empty").help(FORMS));
     }
     identifies(text, given)?;
     let near = || nearest(&given.to_lowercase()).map(ToOwned::to_owned);
@@ -62,7 +62,7 @@ fn plain(text: &LitStr, given: &str) -> Result<IdFrom, Finding> {
         Some(near) => format!("did you mean `\"{}\"`?", near.escape_debug()),
         None => FORMS.to_owned(),
     };
-    Err(Finding::new(
+    Err(Diagnostic::new(
         text,
         format!("unknown id source `{}`", given.escape_debug()),
     )
@@ -74,10 +74,10 @@ fn nearest(word: &str) -> Option<&'static str> {
 }
 
 /// Refuses what the broker or the transport attaches.
-fn identifies(text: &LitStr, name: &str) -> Result<(), Finding> {
+fn identifies(text: &LitStr, name: &str) -> Result<(), Diagnostic> {
     match no_identity::why(name) {
         None => Ok(()),
-        Some(why) => Err(Finding::new(
+        Some(why) => Err(Diagnostic::new(
             text,
             format!("`{}` cannot identify a message: {why}", name.escape_debug()),
         )

@@ -1,7 +1,7 @@
 //! The isolation of the handler's transaction.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use crate::parse::suggest::{self, snake_case};
 use syn::Expr;
@@ -20,7 +20,7 @@ impl Isolation {
         ("serializable", Self::Serializable),
     ];
 
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let named = literal::last_name(value).and_then(|name| nearest(&snake_case(&name)));
         let instead = match named {
             Some(near) => format!("write `{} = \"{near}\"`", option.name),
@@ -45,7 +45,7 @@ impl Isolation {
         } else {
             format!("unknown isolation level `{}`", given.escape_debug())
         };
-        Err(Finding::new(&text, headline).help(remedy))
+        Err(Diagnostic::new(&text, headline).help(remedy))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Literals, and what stands in their place.
 
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -67,27 +67,31 @@ pub(crate) fn last_name(value: &Expr) -> Option<String> {
 }
 
 /// Reads a string that is any text. `instead` is the remedy for an expression.
-pub(crate) fn text(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Finding> {
-    string(option, value, instead).map_err(|finding| match literal(value) {
+pub(crate) fn text(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Diagnostic> {
+    string(option, value, instead).map_err(|diagnostic| match literal(value) {
         Some(Lit::Char(letter)) => wrong_kind(option, value, &letter.value().to_string()),
         Some(other @ (Lit::Int(_) | Lit::Float(_) | Lit::Bool(_))) => {
             wrong_kind(option, value, &other.to_token_stream().to_string())
         }
-        _ => finding,
+        _ => diagnostic,
     })
 }
 
-fn wrong_kind(option: &AttrOption, value: &Expr, text: &str) -> Finding {
+fn wrong_kind(option: &AttrOption, value: &Expr, text: &str) -> Diagnostic {
     let name = option.name;
-    Finding::new(value, format!("`{name}` takes a string literal"))
+    Diagnostic::new(value, format!("`{name}` takes a string literal"))
         .help(format!("write `{name} = \"{}\"`", text.escape_default()))
 }
 
 /// Reads a string that has one of a few forms. `instead` is the remedy for anything else.
-pub(crate) fn string(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Finding> {
+pub(crate) fn string(
+    option: &AttrOption,
+    value: &Expr,
+    instead: &str,
+) -> Result<LitStr, Diagnostic> {
     let name = option.name;
     let Some(literal) = literal(value) else {
-        return Err(Finding::new(
+        return Err(Diagnostic::new(
             value,
             format!("`{name}` takes a string literal, not an expression"),
         )
@@ -96,15 +100,15 @@ pub(crate) fn string(option: &AttrOption, value: &Expr, instead: &str) -> Result
     let wrong = |found: &str| format!("`{name}` takes a string literal{found}");
     match literal {
         Lit::Str(text) if text.suffix().is_empty() => Ok(text.clone()),
-        Lit::Str(text) => Err(Finding::new(text, wrong(" without a suffix"))
+        Lit::Str(text) => Err(Diagnostic::new(text, wrong(" without a suffix"))
             .help(format!("remove the `{}`", text.suffix()))),
         Lit::ByteStr(bytes) => {
-            Err(Finding::new(bytes, wrong(", found a byte string")).help("remove the `b`"))
+            Err(Diagnostic::new(bytes, wrong(", found a byte string")).help("remove the `b`"))
         }
         Lit::CStr(text) => {
-            Err(Finding::new(text, wrong(", found a C string")).help("remove the `c`"))
+            Err(Diagnostic::new(text, wrong(", found a C string")).help("remove the `c`"))
         }
-        other => Err(Finding::new(other, wrong("")).help(instead)),
+        other => Err(Diagnostic::new(other, wrong("")).help(instead)),
     }
 }
 

@@ -1,12 +1,12 @@
 //! Names of message types and of sources: one, or a list.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use quote::ToTokens;
 use syn::{Expr, ExprArray, Lit, LitStr};
 
-pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Finding> {
+pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Diagnostic> {
     let Expr::Array(list) = literal::peel(value) else {
         let quoted = match (literal::last_name(value), literal::peel(value)) {
             (Some(name), _) => Some(format!("\"{name}\"")),
@@ -21,14 +21,14 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Fin
     };
     if list.elems.is_empty() {
         return Err(
-            Finding::new(list, format!("`{}` lists nothing", option.name)).help(format!(
+            Diagnostic::new(list, format!("`{}` lists nothing", option.name)).help(format!(
                 "write `{}`, or remove it for {}",
                 option.example, option.default
             )),
         );
     }
     if let Some(quoted) = quoted(list) {
-        return Err(Finding::new(
+        return Err(Diagnostic::new(
             list,
             format!("`{}` takes string literals, not expressions", option.name),
         )
@@ -40,7 +40,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Fin
         let name = name(option, element, &instead)?;
         if names.iter().any(|earlier| earlier.value() == name.value()) {
             let text = name.value();
-            return Err(Finding::new(
+            return Err(Diagnostic::new(
                 &name,
                 format!("`{}` lists `{}` twice", option.name, text.escape_debug()),
             )
@@ -68,7 +68,7 @@ fn quoted(list: &ExprArray) -> Option<String> {
     has_path.then(|| names.join(", "))
 }
 
-fn name(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Finding> {
+fn name(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Diagnostic> {
     let text = literal::text(option, value, instead)?;
     let name = text.value();
     let trimmed = name.trim();
@@ -79,14 +79,14 @@ fn name(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Find
             "a blank"
         };
         return Err(
-            Finding::new(&text, format!("`{}` has {kind} name", option.name)).help(format!(
+            Diagnostic::new(&text, format!("`{}` has {kind} name", option.name)).help(format!(
                 "write `{}`, or remove the option for {}",
                 option.example, option.default
             )),
         );
     }
     if trimmed != name {
-        return Err(Finding::new(
+        return Err(Diagnostic::new(
             &text,
             format!(
                 "the name in `{}` starts or ends with white space",
@@ -101,7 +101,7 @@ fn name(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Find
         } else {
             format!("list the names: `{} = [\"..\", \"..\"]`", option.name)
         };
-        return Err(Finding::new(
+        return Err(Diagnostic::new(
             &text,
             format!(
                 "`{}` takes whole names, found the pattern `{}`",

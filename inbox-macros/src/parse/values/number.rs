@@ -1,7 +1,7 @@
 //! Whole numbers from one up.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use syn::{Expr, Lit};
 
@@ -24,38 +24,39 @@ pub(crate) const MESSAGES: Limits = Limits {
     one: "for one message at a time",
 };
 
-pub(crate) fn read(option: &AttrOption, value: &Expr, limits: &Limits) -> Result<u32, Finding> {
+pub(crate) fn read(option: &AttrOption, value: &Expr, limits: &Limits) -> Result<u32, Diagnostic> {
     let name = option.name;
     let Limits { max, one } = limits;
     let number = match literal::literal(value) {
         Some(Lit::Int(number)) if number.suffix().is_empty() => number,
         Some(Lit::Int(number)) => {
             return Err(
-                Finding::new(number, format!("`{name}` takes a plain whole number"))
+                Diagnostic::new(number, format!("`{name}` takes a plain whole number"))
                     .help(format!("write `{name} = {}`", number.base10_digits())),
             );
         }
         Some(Lit::Str(text)) if text.value().parse::<u32>().is_ok_and(|number| number > 0) => {
-            return Err(Finding::new(
+            return Err(Diagnostic::new(
                 text,
                 format!("`{name}` takes a whole number, found a string"),
             )
             .help(format!("write `{name} = {}`", text.value())));
         }
         _ => {
-            return Err(
-                Finding::new(value, format!("`{name}` takes a whole number, 1 or more"))
-                    .help(format!("write `{}`", option.example)),
-            );
+            return Err(Diagnostic::new(
+                value,
+                format!("`{name}` takes a whole number, 1 or more"),
+            )
+            .help(format!("write `{}`", option.example)));
         }
     };
     match number.base10_parse::<u32>() {
         Ok(0) => Err(
-            Finding::new(number, format!("`{name} = 0` would never run the handler"))
+            Diagnostic::new(number, format!("`{name} = 0` would never run the handler"))
                 .help(format!("write `{name} = 1` {one}")),
         ),
         Ok(count) if count <= *max => Ok(count),
-        _ => Err(Finding::new(
+        _ => Err(Diagnostic::new(
             number,
             format!(
                 "`{name}` is at most {max}, found {}",

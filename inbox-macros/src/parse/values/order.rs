@@ -2,7 +2,7 @@
 
 use super::literal;
 use super::place::{self, Examples, Place};
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use crate::parse::suggest::{self, bare, snake_case};
 use syn::{Expr, LitStr};
@@ -37,7 +37,7 @@ const KEYS: [&str; 15] = [
 const UNIQUE: [&str; 5] = ["messageid", "cloudevents", "id", "eventid", "uuid"];
 
 impl OrderBy {
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let named = || meant(&snake_case(&literal::last_name(value)?));
         let instead = match place::called(value).or_else(named) {
             Some(meant) => format!("write `order_by = \"{}\"`", meant.escape_debug()),
@@ -56,16 +56,16 @@ impl OrderBy {
     }
 }
 
-fn plain(option: &AttrOption, text: &LitStr, given: &str) -> Result<OrderBy, Finding> {
+fn plain(option: &AttrOption, text: &LitStr, given: &str) -> Result<OrderBy, Diagnostic> {
     if given == "key" {
         return Ok(OrderBy::Key);
     }
     if given.trim().is_empty() {
-        return Err(Finding::new(text, "the ordering key is empty").help(FORMS));
+        return Err(Diagnostic::new(text, "the ordering key is empty").help(FORMS));
     }
     let shown = given.escape_debug();
     if UNIQUE.contains(&&*bare(given)) {
-        return Err(Finding::new(
+        return Err(Diagnostic::new(
             text,
             format!("`{shown}` orders nothing: every message has one of its own"),
         )
@@ -78,7 +78,7 @@ fn plain(option: &AttrOption, text: &LitStr, given: &str) -> Result<OrderBy, Fin
         Some(meant) => format!("did you mean `\"{}\"`?", meant.escape_debug()),
         None => FORMS.to_owned(),
     };
-    Err(Finding::new(text, format!("unknown ordering key `{shown}`")).help(remedy))
+    Err(Diagnostic::new(text, format!("unknown ordering key `{shown}`")).help(remedy))
 }
 
 /// What is meant by a word that is no ordering key.

@@ -1,7 +1,7 @@
 //! Places in a message at which a value can stand: a header, or a JSON pointer into the payload.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use crate::parse::suggest::snake_case;
 use syn::{Expr, Lit, LitStr};
@@ -26,7 +26,7 @@ impl Examples<'_> {
     }
 
     /// Reads `header:NAME` or `payload:/json/pointer`; `None`: it is neither.
-    pub(crate) fn place(&self, text: &LitStr) -> Option<Result<Place, Finding>> {
+    pub(crate) fn place(&self, text: &LitStr) -> Option<Result<Place, Diagnostic>> {
         let given = text.value();
         match given.split_once(':').unwrap_or((&given, "")) {
             ("header", name) => Some(self.header(text, name)),
@@ -35,15 +35,15 @@ impl Examples<'_> {
         }
     }
 
-    fn header(&self, text: &LitStr, name: &str) -> Result<Place, Finding> {
+    fn header(&self, text: &LitStr, name: &str) -> Result<Place, Diagnostic> {
         let trimmed = name.trim();
         if trimmed.is_empty() {
-            return Err(Finding::new(text, "`header:` needs a header name")
+            return Err(Diagnostic::new(text, "`header:` needs a header name")
                 .help(self.write(&format!("header:{}", self.header))));
         }
         if trimmed != name {
             return Err(
-                Finding::new(text, "the header name starts or ends with white space")
+                Diagnostic::new(text, "the header name starts or ends with white space")
                     .help(self.write(&format!("header:{trimmed}"))),
             );
         }
@@ -51,15 +51,15 @@ impl Examples<'_> {
     }
 
     /// A JSON pointer as in RFC 6901. The empty pointer, the whole document, is refused: it is no single value.
-    fn payload(&self, text: &LitStr, pointer: &str) -> Result<Place, Finding> {
+    fn payload(&self, text: &LitStr, pointer: &str) -> Result<Place, Diagnostic> {
         let write = |pointer: &str| self.write(&format!("payload:{pointer}"));
         if pointer.trim().is_empty() {
             return Err(
-                Finding::new(text, "`payload:` needs a JSON pointer").help(write(self.pointer))
+                Diagnostic::new(text, "`payload:` needs a JSON pointer").help(write(self.pointer))
             );
         }
         if !pointer.starts_with('/') {
-            return Err(Finding::new(
+            return Err(Diagnostic::new(
                 text,
                 format!(
                     "a JSON pointer starts with `/`, found `{}`",
@@ -73,7 +73,7 @@ impl Examples<'_> {
                 "" => self.pointer,
                 shorter => shorter,
             };
-            return Err(Finding::new(
+            return Err(Diagnostic::new(
                 text,
                 "a JSON pointer that ends with `/` names a property without a name",
             )
@@ -82,7 +82,8 @@ impl Examples<'_> {
         let escaped = escaped(pointer);
         if escaped != pointer {
             return Err(
-                Finding::new(text, "a `~` in a JSON pointer is written `~0`").help(write(&escaped)),
+                Diagnostic::new(text, "a `~` in a JSON pointer is written `~0`")
+                    .help(write(&escaped)),
             );
         }
         Ok(Place::Payload(LitStr::new(pointer, text.span())))

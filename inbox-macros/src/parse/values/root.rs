@@ -1,7 +1,7 @@
 //! The crate through which generated code reaches the framework.
 
 use super::literal;
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use quote::ToTokens;
 use syn::{Expr, Path};
@@ -11,18 +11,18 @@ pub(crate) enum Root {
     /// A crate in the extern prelude.
     Crate(&'static str),
     /// What the user wrote.
-    Given(Path),
+    SeenOptions(Path),
 }
 
 impl Root {
     /// Reads `crate = "::path"` or `crate = ::path`.
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let path = match literal::peel(value) {
             Expr::Path(path) if path.qself.is_none() && path.attrs.is_empty() => path.path.clone(),
             other => {
                 let text = literal::string(option, other, &format!("write `{}`", option.example))?;
                 text.parse_with(Path::parse_mod_style).map_err(|_| {
-                    Finding::new(
+                    Diagnostic::new(
                         &text,
                         format!("`{}` is not a path", text.value().escape_debug()),
                     )
@@ -31,7 +31,7 @@ impl Root {
             }
         };
         if is_absolute(&path) {
-            return Ok(Self::Given(path));
+            return Ok(Self::SeenOptions(path));
         }
         let remedy = match path.segments.first() {
             Some(first) if first.ident != "self" && first.ident != "super" => {
@@ -40,7 +40,7 @@ impl Root {
             }
             _ => "start with `::` or `crate::`".to_owned(),
         };
-        Err(Finding::new(value, "the `crate` path must be absolute").help(remedy))
+        Err(Diagnostic::new(value, "the `crate` path must be absolute").help(remedy))
     }
 }
 

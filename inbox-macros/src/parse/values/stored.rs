@@ -2,7 +2,7 @@
 
 use super::literal;
 use super::place::{self, Examples, Place};
-use crate::diag::Finding;
+use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use crate::parse::suggest::{self, bare};
 use syn::Expr;
@@ -23,7 +23,7 @@ pub(crate) enum OnDeadLetter {
 type Choice<T> = (T, &'static str, &'static [&'static str]);
 
 impl Mode {
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let inline = &["direct", "immediate", "sync"];
         let stored = &["async", "background", "deferred", "durable", "queued"];
         let choices: [Choice<Self>; 2] = [
@@ -35,7 +35,7 @@ impl Mode {
 }
 
 impl OnDeadLetter {
-    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Finding> {
+    pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
         let stop = &["block", "halt", "hold", "pause", "wait"];
         let go_on = &["skip", "drop", "ignore", "next", "proceed"];
         let choices: [Choice<Self>; 2] = [
@@ -50,7 +50,7 @@ fn either<T: Copy>(
     option: &AttrOption,
     value: &Expr,
     choices: [Choice<T>; 2],
-) -> Result<T, Finding> {
+) -> Result<T, Diagnostic> {
     let names @ [one, other] = choices.map(|(_, name, _)| name);
     // Meaning goes before spelling: `skip` is two letters away from its opposite.
     let meant = |given: &str| {
@@ -71,11 +71,11 @@ fn either<T: Copy>(
         return Ok(*choice);
     }
     let remedy = meant(&given).map_or(both, |meant| format!("did you mean `\"{meant}\"`?"));
-    Err(Finding::new(text, format!("`{}` cannot be `{given:?}`", option.name)).help(remedy))
+    Err(Diagnostic::new(text, format!("`{}` cannot be `{given:?}`", option.name)).help(remedy))
 }
 
 /// Reads where a message says when it is due.
-pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Finding> {
+pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Diagnostic> {
     let instead = match place::called(value) {
         Some(meant) => format!("write `{} = {meant:?}`", option.name),
         None => format!("write `{}`", option.example),
@@ -92,6 +92,6 @@ pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Fin
             Some(meant) => format!("did you mean `{meant:?}`?"),
             None => r#"say where each message has its time: `"header:NAME"` or `"payload:/json/pointer"`"#.to_owned(),
         };
-        Err(Finding::new(&text, format!("`{given:?}` names no place in a message")).help(remedy))
+        Err(Diagnostic::new(&text, format!("`{given:?}` names no place in a message")).help(remedy))
     })
 }

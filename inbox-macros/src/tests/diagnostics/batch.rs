@@ -1,7 +1,7 @@
 //! Errors about batches and `own_transaction`.
 
 use crate::tests::support::{
-    OPTIONS, assert_batch_options, assert_findings, assert_items, assert_options, findings,
+    OPTIONS, assert_batch_options, assert_findings, assert_items, assert_options, diagnostics,
 };
 
 #[test]
@@ -315,7 +315,7 @@ fn a_batch_of_messages_is_no_list() {
         );
     }
     for batch in ["batch(max = 5)", "batch = 5"] {
-        let found = findings(&format!(
+        let found = diagnostics(&format!(
             "#[inbox_handler(consumer = \"x\", {batch})] async fn post(orders: &Batch<M>, tx: &mut Tx<P>) -> R {{}}"
         ));
         assert!(

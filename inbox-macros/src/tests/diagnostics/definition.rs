@@ -1,7 +1,8 @@
 //! Errors about a definition as a whole.
 
 use crate::tests::support::{
-    ATTRIBUTE, PICK, assert_batch_options, assert_findings, assert_items, assert_options, findings,
+    ATTRIBUTE, PICK, assert_batch_options, assert_findings, assert_items, assert_options,
+    diagnostics,
 };
 
 #[test]
@@ -106,7 +107,7 @@ fn wrong_use_is_one_error_at_its_token() {
             "struct",
         ),
     ] {
-        let found = findings(&format!("{attribute} {item}"));
+        let found = diagnostics(&format!("{attribute} {item}"));
         let [(headline, help, at)] = found.as_slice() else {
             panic!("{attribute} {item}: {found:?}");
         };

@@ -1,6 +1,6 @@
 //! Errors about a handler whose name hides something that it uses.
 
-use crate::tests::support::findings;
+use crate::tests::support::diagnostics;
 
 #[test]
 fn a_name_is_refused_only_where_it_hides_something() {
@@ -25,7 +25,7 @@ fn a_name_is_refused_only_where_it_hides_something() {
         let source = format!(
             "#[inbox_handler(consumer = \"x\")] async fn {name}(m: {message}, tx: &mut Tx<Db>) -> R {{ {body} }}"
         );
-        match (findings(&source).as_slice(), says) {
+        match (diagnostics(&source).as_slice(), says) {
             ([], None) => {}
             ([(headline, _, at)], Some(says)) if headline.contains(says) && at == name => {}
             (found, _) => panic!("{found:?} in {source}"),
