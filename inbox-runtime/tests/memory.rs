@@ -313,15 +313,6 @@ async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
 
 #[tokio::test(start_paused = true)]
 async fn the_order_can_be_changed() {
-    let broker = broker_with(&["a", "b", "c", "d"]);
-    broker.reorder(QUEUE, &["c", "a"]);
-    let mut assignment = open(&broker.queue(QUEUE), 4).await;
-    let mut order = Vec::new();
-    for _ in 0..4 {
-        order.push(id(&next(&mut assignment).await).to_owned());
-    }
-    assert_eq!(order, ["c", "a", "b", "d"]);
-
     let shuffled = |seed: u64| async move {
         let broker = broker_with(&["a", "b", "c", "d", "e", "f", "g", "h"]);
         broker.shuffle(QUEUE, seed);

@@ -11,7 +11,9 @@ use inbox_core::{BoxError, SourceError};
 
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Address and credentials for one connection to a broker, as the application's *provider* answers them.
+/// The address of a broker, and the credentials for it.
+///
+/// Pass it to a broker's `new` to give credentials without escaping them in a URL, or return it from a *provider*.
 ///
 /// A provider is the async function given to `from_provider` of `RabbitMq`, `Nats`, `Kafka` or `Redis`. It is called for each new
 /// connection of a source or a publisher, so a changed password or address needs no restart. Connections that work are left
@@ -28,7 +30,7 @@ pub struct Endpoint {
     pub(super) credentials: Option<Credentials>,
 }
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Credentials {
     User(String, String),
     Token(String),
@@ -59,6 +61,12 @@ impl Endpoint {
     }
 }
 
+impl<T: Into<String>> From<T> for Endpoint {
+    fn from(address: T) -> Self {
+        Self::new(address)
+    }
+}
+
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Endpoint")
@@ -72,7 +80,7 @@ type Provider = dyn Fn() -> BoxFuture<'static, Result<Endpoint, BoxError>> + Sen
 /// Where the endpoint of the next connection comes from.
 #[derive(Clone)]
 pub(super) enum Locator {
-    Fixed(String),
+    Fixed(Endpoint),
     Provided(Arc<Provider>),
 }
 
@@ -87,14 +95,14 @@ impl Locator {
     /// The address, if it can be checked before the first connection.
     pub(super) fn fixed(&self) -> Option<&str> {
         match self {
-            Self::Fixed(address) => Some(address),
+            Self::Fixed(endpoint) => Some(&endpoint.address),
             Self::Provided(_) => None,
         }
     }
 
     pub(super) async fn endpoint(&self) -> Result<Endpoint, SourceError> {
         let provider = match self {
-            Self::Fixed(address) => return Ok(Endpoint::new(address)),
+            Self::Fixed(endpoint) => return Ok(endpoint.clone()),
             Self::Provided(provider) => provider,
         };
         let asking = AssertUnwindSafe(async { provider().await })
@@ -114,11 +122,11 @@ impl Locator {
     }
 }
 
-/// Alike for equal addresses, and for clones of one provider.
+/// Equal for equal endpoints, and for clones of one provider.
 impl Hash for Locator {
     fn hash<H: Hasher>(&self, state: &mut H) {
         match self {
-            Self::Fixed(address) => address.hash(state),
+            Self::Fixed(endpoint) => (&endpoint.address, &endpoint.credentials).hash(state),
             Self::Provided(provider) => Arc::as_ptr(provider).addr().hash(state),
         }
     }
@@ -127,7 +135,7 @@ impl Hash for Locator {
 impl fmt::Debug for Locator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Fixed(address) => f.write_str(&redacted(address)),
+            Self::Fixed(endpoint) => f.write_str(&redacted(&endpoint.address)),
             Self::Provided(_) => f.write_str("Provided"),
         }
     }

@@ -110,9 +110,9 @@ impl Settle for Settler {
             }
             Ok(())
         };
-        let answers = dispositions.into_iter().map(settle).collect();
+        let results = dispositions.into_iter().map(settle).collect();
         self.settled.notify_one();
-        answers
+        results
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use crate::brokers::cron::schedule::Schedule;
 
     #[tokio::test(start_paused = true)]
-    async fn the_prefetch_holds_and_a_hand_back_comes_again() {
+    async fn the_prefetch_holds_and_a_nacked_tick_is_redelivered() {
         // Opened between the first two ticks that there ever were.
         let opened_at = "1970-01-01T01:30Z".parse().unwrap();
         let schedule = Schedule::new("@hourly", "UTC").unwrap();

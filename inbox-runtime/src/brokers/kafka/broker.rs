@@ -38,7 +38,7 @@ impl Kafka {
     /// The cluster that one of these brokers belongs to: `host:port`, several with commas between them.
     ///
     /// Nothing is connected here.
-    pub fn new(brokers: impl Into<String>) -> Self {
+    pub fn new(brokers: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(brokers.into()))
     }
 
@@ -163,7 +163,7 @@ pub(super) fn brokers(config: &ClientConfig) -> &str {
 }
 
 /// Explains a time-out. librdkafka reports bad credentials and TLS errors only when it is polled.
-pub(super) fn unreachable<C: ConsumerContext>(
+pub(super) fn connect_error<C: ConsumerContext>(
     config: &ClientConfig,
     client: &BaseConsumer<C>,
     error: &KafkaError,
@@ -224,7 +224,7 @@ impl fmt::Debug for Settings {
 }
 
 /// Explains an invalid setting without showing secrets.
-pub(super) fn refused(error: &KafkaError) -> String {
+pub(super) fn config_error(error: &KafkaError) -> String {
     let KafkaError::ClientConfig(result, why, name, value) = error else {
         return error.to_string();
     };

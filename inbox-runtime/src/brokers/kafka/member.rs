@@ -10,7 +10,7 @@ use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::broker::{brokers, refused, unreachable};
+use super::broker::{brokers, config_error, connect_error};
 use super::context::{Client, Context};
 use super::message::OrderedBy;
 use super::state::Shared;
@@ -57,7 +57,7 @@ impl Member {
     /// Subscribes to the topics, which must exist.
     pub(super) fn subscribe(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
         let mut client = Client::from_config_and_context(&options.config, Context::default())
-            .map_err(|error| SourceError::new(refused(&error)))?;
+            .map_err(|error| SourceError::new(config_error(&error)))?;
         let waking = Arc::clone(&shared);
         client.set_nonempty_callback(move || waking.wake_poller());
         let topics: Vec<&str> = options.topics.iter().map(String::as_str).collect();
@@ -173,7 +173,7 @@ impl Member {
 fn check_topic(config: &ClientConfig, client: &Client, topic: &str) -> Result<(), SourceError> {
     let metadata = client
         .fetch_metadata(Some(topic), METADATA_TIMEOUT)
-        .map_err(|error| unreachable(config, client, &error))?;
+        .map_err(|error| connect_error(config, client, &error))?;
     let error = match metadata.topics().iter().find(|found| found.name() == topic) {
         Some(found) => found.error().map(Code::from),
         None => Some(Code::UnknownTopic),

@@ -12,7 +12,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::OwnedHeaders;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 
-use super::broker::{Kafka, Settings, is_on, refused};
+use super::broker::{Kafka, Settings, config_error, is_on};
 use super::context::Context;
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within};
@@ -53,12 +53,12 @@ pub struct KafkaPublisher {
 struct Producer {
     client: FutureProducer<Context>,
     is_stale: Arc<AtomicBool>,
-    made: Instant,
+    created_at: Instant,
 }
 
 impl Producer {
-    fn is_spent(&self) -> bool {
-        self.is_stale.load(Ordering::Relaxed) && self.made.elapsed() >= MIN_LIFETIME
+    fn is_expired(&self) -> bool {
+        self.is_stale.load(Ordering::Relaxed) && self.created_at.elapsed() >= MIN_LIFETIME
     }
 }
 
@@ -94,7 +94,7 @@ impl KafkaPublisher {
 
     async fn producer(&self) -> Result<Producer, BoxError> {
         let mut slot = self.producer.lock().await;
-        if let Some(stale) = slot.take_if(|producer| producer.is_spent()) {
+        if let Some(stale) = slot.take_if(|producer| producer.is_expired()) {
             // Closing a client blocks.
             tokio::task::spawn_blocking(|| drop(stale));
         }
@@ -120,12 +120,12 @@ impl KafkaPublisher {
         let is_stale = Arc::clone(&context.is_stale);
         // Does not block: it connects in the background.
         let client = FutureProducer::from_config_and_context(&config, context)
-            .map_err(|error| refused(&error))?;
+            .map_err(|error| config_error(&error))?;
         Ok(slot
             .insert(Producer {
                 client,
                 is_stale,
-                made: Instant::now(),
+                created_at: Instant::now(),
             })
             .clone())
     }

@@ -11,7 +11,7 @@ use inbox_core::{
 };
 use rdkafka::config::ClientConfig;
 
-use super::broker::{Kafka, Settings, is_on, refused};
+use super::broker::{Kafka, Settings, config_error, is_on};
 use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy, TYPE};
 use super::{assignment, topic};
@@ -98,7 +98,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 #[derive(Debug, Clone)]
 pub struct KafkaSource {
     cluster: Kafka,
-    topics: Vec<String>,
+    topics: BTreeSet<String>,
     settings: Settings,
     id_sources: Vec<IdSource>,
     type_header: String,
@@ -314,8 +314,8 @@ impl Source for KafkaSource {
                 "the Kafka `{name}` `{id}` in the group `{group}`, so they would throw each other out for ever: `set` \
                  another one on each source, or read all topics with one (`Kafka::topics`)"
             );
-Reservation::new(cluster, description)
-});
+            Reservation::new(cluster, description)
+        });
         topics.chain(instance).collect()
     }
 
@@ -333,13 +333,6 @@ Reservation::new(cluster, description)
                 ));
             }
         }
-        let distinct: BTreeSet<&String> = self.topics.iter().collect();
-        if distinct.len() < self.topics.len() {
-            problems.push(format!(
-                "the Kafka topics {:?} name one twice: name each once in `Kafka::topics`",
-                self.topics
-            ));
-        }
         match self.setting(&["group.id"]) {
             None | Some((_, "")) => problems.push(format!(
                 "the Kafka source of {:?} has no consumer group (`group.id`), so nothing could be committed: name it \
@@ -348,22 +341,15 @@ Reservation::new(cluster, description)
             )),
             Some(_) => {}
         }
-        if self.revoke_timeout.is_zero() {
-            problems.push(
-                "`revoke_timeout` of a Kafka source is zero, so each rebalance would repeat what is in flight: give it some \
-                 seconds"
-                    .to_owned(),
-            );
-        }
         problems.extend(self.setting_problems());
         if let Err(error) = self.config().create_native_config() {
-            problems.push(refused(&error));
+            problems.push(config_error(&error));
         }
         problems
     }
 
     /// The retention and the largest message of the topics.
-    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
         if self.redelivery_window.is_some() && self.max_payload.is_some() {
             return Ok(BrokerInfo::new(capabilities));
@@ -371,7 +357,7 @@ Reservation::new(cluster, description)
 
         let config = self.cluster.config(&[], &self.settings);
         let config = self.cluster.locate(config).await?;
-        let topics = topic::describe(config, self.topics.clone()).await?;
+        let topics = topic::describe(config, self.topics.iter().cloned().collect()).await?;
         if self.redelivery_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
@@ -387,7 +373,7 @@ Reservation::new(cluster, description)
         let options = Options {
             fencing: self.fencing.clone(),
             config: self.cluster.locate(self.config()).await?,
-            topics: self.topics.clone(),
+            topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,
             type_header: self.type_header.clone(),

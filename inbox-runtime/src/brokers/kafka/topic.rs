@@ -9,7 +9,7 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::BaseConsumer;
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::broker::{refused, unreachable};
+use super::broker::{config_error, connect_error};
 
 /// Shorter than start-up waits, so that the cause of a time-out can still be reported.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,21 +35,21 @@ pub(super) async fn describe(
     let describing = move || {
         let client: AdminClient<DefaultClientContext> = config
             .create()
-            .map_err(|error| SourceError::new(refused(&error)))?;
+            .map_err(|error| SourceError::new(config_error(&error)))?;
         let topics: Vec<_> = names
             .iter()
             .map(|name| ResourceSpecifier::Topic(name))
             .collect();
         let options = AdminOptions::new().request_timeout(Some(RESPONSE_TIMEOUT));
-        let answers = runtime
+        let responses = runtime
             .block_on(client.describe_configs(&topics, &options))
             .map_err(|error| match config.create::<BaseConsumer>() {
-                Ok(other) => unreachable(&config, &other, &error),
-                Err(error) => SourceError::new(refused(&error)),
+                Ok(other) => connect_error(&config, &other, &error),
+                Err(error) => SourceError::new(config_error(&error)),
             })?;
         let mut found = Topics::default();
-        for (name, answer) in names.iter().zip(answers) {
-            found.add(name, answer);
+        for (name, response) in names.iter().zip(responses) {
+            found.add(name, response);
         }
         Ok(found)
     };
@@ -64,8 +64,8 @@ pub(super) async fn describe(
 }
 
 impl Topics {
-    fn add(&mut self, name: &str, answer: Result<ConfigResource, RDKafkaErrorCode>) {
-        let topic = match answer {
+    fn add(&mut self, name: &str, response: Result<ConfigResource, RDKafkaErrorCode>) {
+        let topic = match response {
             Ok(topic) => topic,
             Err(RDKafkaErrorCode::UnknownTopicOrPartition | RDKafkaErrorCode::UnknownTopic) => {
                 // It may be made before the source is opened, which fails until then.

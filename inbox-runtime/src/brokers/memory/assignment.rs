@@ -81,7 +81,7 @@ impl Settle for Session {
     ) -> Vec<Result<(), SettleError>> {
         let Self { broker, queue, id } = self;
         let mut state = broker.lock();
-        let mut answers = Vec::with_capacity(dispositions.len());
+        let mut results = Vec::with_capacity(dispositions.len());
         for (token, disposition) in dispositions {
             state.settles += 1;
             let mut entry = Settled {
@@ -97,7 +97,7 @@ impl Settle for Session {
             state
                 .queue(queue)
                 .settle(*id, token.number(), disposition, &mut entry);
-            answers.push(match entry.effect {
+            results.push(match entry.effect {
                 Effect::Done | Effect::AckLost | Effect::Dropped => Ok(()),
                 Effect::Gone => Err(SettleError::Gone),
                 Effect::AlreadySettled => Err(SettleError::Failed(
@@ -111,7 +111,7 @@ impl Settle for Session {
         }
         drop(state);
         broker.notify();
-        answers
+        results
     }
 
     fn is_gone(&self) -> bool {

@@ -20,8 +20,8 @@ use crate::brokers::common::{Unpublished, lock};
 ///
 /// On request it does what real brokers do at bad moments: it loses acks ([`lose_ack`](Self::lose_ack)),
 /// delivers copies ([`publish_copies`](Self::publish_copies)) and repetitions
-/// ([`publish_repeated`](Self::publish_repeated)), changes the order ([`shuffle`](Self::shuffle),
-/// [`reorder`](Self::reorder)), breaks connections ([`disconnect`](Self::disconnect),
+/// ([`publish_repeated`](Self::publish_repeated)), changes the order ([`shuffle`](Self::shuffle)),
+/// breaks connections ([`disconnect`](Self::disconnect),
 /// [`crash`](Self::crash)), refuses them ([`fail_open`](Self::fail_open)), and drops what was delivered too
 /// often ([`limit_deliveries`](Self::limit_deliveries)). Every settle is written to a log
 /// ([`settled`](Self::settled)).
@@ -119,19 +119,6 @@ impl MemoryBroker {
     pub fn shuffle(&self, queue: &str, seed: u64) {
         self.change(queue, |queue| {
             fastrand::Rng::with_seed(seed).shuffle(queue.ready.make_contiguous());
-        });
-    }
-
-    /// Puts the messages with these ids first, in this order; the others follow as they were.
-    pub fn reorder(&self, queue: &str, message_ids: &[&str]) {
-        self.change(queue, |queue| {
-            let rank = |message: &Message| {
-                message_ids
-                    .iter()
-                    .position(|id| message.envelope.id.as_deref() == Some(*id))
-                    .unwrap_or(message_ids.len())
-            };
-            queue.ready.make_contiguous().sort_by_key(rank);
         });
     }
 
@@ -233,9 +220,9 @@ impl MemoryBroker {
     }
 
     pub(super) fn change<T>(&self, queue: &str, change: impl FnOnce(&mut Queue) -> T) -> T {
-        let answer = change(self.lock().queue(queue));
+        let result = change(self.lock().queue(queue));
         self.notify();
-        answer
+        result
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {

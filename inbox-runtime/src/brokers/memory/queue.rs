@@ -39,7 +39,7 @@ struct Subscription {
     issued: u32,
     outstanding: BTreeMap<u32, Outstanding>,
     /// Tokens whose delivery was taken away before they were used.
-    void: HashSet<u32>,
+    revoked: HashSet<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Queue {
             status: Status::Open,
             issued: 0,
             outstanding: BTreeMap::new(),
-            void: HashSet::new(),
+            revoked: HashSet::new(),
         };
         self.subscriptions.insert(id, subscription);
     }
@@ -169,7 +169,7 @@ impl Queue {
             }
             let is_over = |_: &u32, one: &mut Outstanding| one.due.is_some_and(|due| due <= now);
             for (number, outstanding) in subscription.outstanding.extract_if(.., is_over) {
-                subscription.void.insert(number);
+                subscription.revoked.insert(number);
                 expired.push(outstanding.message);
             }
         }
@@ -223,7 +223,7 @@ impl Queue {
         };
         subscription.status = Status::Lost(why);
         let outstanding = std::mem::take(&mut subscription.outstanding);
-        subscription.void.extend(outstanding.keys());
+        subscription.revoked.extend(outstanding.keys());
         let lease = subscription.capabilities.lease;
         let messages = outstanding.into_values().map(|o| o.message);
         match lease {
@@ -308,7 +308,7 @@ impl Queue {
         }
         let Some(Outstanding { mut message, .. }) = subscription.outstanding.remove(&delivery)
         else {
-            entry.effect = if subscription.void.remove(&delivery) {
+            entry.effect = if subscription.revoked.remove(&delivery) {
                 Effect::Gone
             } else {
                 Effect::AlreadySettled
@@ -347,7 +347,7 @@ impl Queue {
                     }
                     self.disconnect(id, "the connection broke during an ack");
                     if let Some(subscription) = self.subscriptions.get_mut(&id) {
-                        subscription.void.remove(&delivery);
+                        subscription.revoked.remove(&delivery);
                     }
                     Effect::Gone
                 }

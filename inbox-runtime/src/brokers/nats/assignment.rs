@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, ConsumerId};
+use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::nanoseconds;
 use super::message::{self, Delivered};
@@ -175,7 +175,7 @@ impl Consumer {
                     Ok(now) if !self.info.is_unchanged(&now) => {
                         return "it was changed or made again";
                     }
-                    Err(error) if error.is_no_consumer() => return "it was deleted",
+                    Err(error) if error.is(ApiError::NO_CONSUMER) => return "it was deleted",
                     _ => {}
                 }
             }

@@ -1,6 +1,5 @@
 //! The address of a NATS server, its credentials, and connecting to it.
 
-use std::fmt;
 use std::hash::Hash;
 use std::time::Duration;
 
@@ -32,11 +31,9 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 ///     .declare(ConsumerDeclaration::new().filter("orders.placed"));
 /// let publisher = broker.publisher();
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Nats {
     locator: Locator,
-    user: Option<(String, String)>,
-    token: Option<String>,
     connection_name: Option<String>,
     domain: Option<String>,
 }
@@ -48,7 +45,8 @@ impl Nats {
     /// Nothing is parsed or connected here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the
     /// source. What has a meaning in a URL is escaped in user and password (`%40` for `@`). A user without a password is
     /// taken for a token, as NATS has it. Of several servers, the first that has them says user and password for all.
-    pub fn new(url: impl Into<String>) -> Self {
+    /// An [`Endpoint`] takes credentials without escaping.
+    pub fn new(url: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(url.into()))
     }
 
@@ -63,25 +61,9 @@ impl Nats {
     fn at(locator: Locator) -> Self {
         Self {
             locator,
-            user: None,
-            token: None,
             connection_name: None,
             domain: None,
         }
-    }
-
-    /// User and password, without escaping. They override those in the URL.
-    #[must_use]
-    pub fn user(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
-        self.user = Some((user.into(), password.into()));
-        self
-    }
-
-    /// The token that the server asks for instead of user and password.
-    #[must_use]
-    pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(token.into());
-        self
     }
 
     /// The name under which the server lists the connections.
@@ -101,18 +83,12 @@ impl Nats {
 
     /// All that decides which stream a name means.
     pub(super) fn account(&self) -> impl Hash {
-        (&self.locator, &self.user, &self.token, &self.domain)
+        (&self.locator, &self.domain)
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
         let urls = self.locator.fixed();
         let mut problems = Vec::from_iter(urls.and_then(|urls| Self::addresses(urls).err()));
-        if self.token.is_some() && self.user.is_some() {
-            problems.push(
-                "NATS takes either a user or a token: leave `user` or `token` of `Nats` off"
-                    .to_owned(),
-            );
-        }
         if let Some(domain) = &self.domain
             && !is_name(domain)
         {
@@ -150,20 +126,13 @@ impl Nats {
         urls.split(',').map(str::trim).map(address).collect()
     }
 
-    fn credentials(&self, addresses: &[ServerAddr]) -> Option<Credentials> {
-        let in_url = || {
-            let user = addresses.iter().find(|address| address.has_user_pass())?;
-            let name = unescaped(user.username()?);
-            Some(match user.password() {
-                Some(password) => Credentials::User(name, unescaped(password)),
-                None => Credentials::Token(name),
-            })
-        };
-        match (&self.user, &self.token) {
-            (Some((user, password)), _) => Some(Credentials::User(user.clone(), password.clone())),
-            (None, Some(token)) => Some(Credentials::Token(token.clone())),
-            (None, None) => in_url(),
-        }
+    fn url_credentials(addresses: &[ServerAddr]) -> Option<Credentials> {
+        let user = addresses.iter().find(|address| address.has_user_pass())?;
+        let name = unescaped(user.username()?);
+        Some(match user.password() {
+            Some(password) => Credentials::User(name, unescaped(password)),
+            None => Credentials::Token(name),
+        })
     }
 
     /// Opens a connection that does not reconnect.
@@ -193,7 +162,7 @@ impl Nats {
         // The client itself does not look for them in the URL.
         options = match endpoint
             .credentials
-            .or_else(|| self.credentials(&addresses))
+            .or_else(|| Self::url_credentials(&addresses))
         {
             Some(Credentials::User(user, password)) => options.user_and_password(user, password),
             Some(Credentials::Token(token)) => options.token(token),
@@ -206,7 +175,7 @@ impl Nats {
         let client = options
             .connect(addresses)
             .await
-            .map_err(|error| SourceError::new(Self::refusal(&shown, error.kind(), &error)))?;
+            .map_err(|error| SourceError::new(Self::connect_error(&shown, error.kind(), &error)))?;
         // A silent reconnect would send stale acks and pull requests. With no server to go to, the client ends instead.
         client
             .set_server_pool(NOWHERE)
@@ -216,7 +185,7 @@ impl Nats {
     }
 
     /// Explains a failed connect, with a remedy.
-    fn refusal(shown: &str, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
+    fn connect_error(shown: &str, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
         let remedy = match kind {
             ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
                 "check user and password, or the token, given to `Nats`"
@@ -232,16 +201,6 @@ impl Nats {
             }
         };
         format!("NATS at {shown} cannot be connected to ({error}): {remedy}")
-    }
-}
-
-impl fmt::Debug for Nats {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nats")
-            .field("locator", &self.locator)
-            .field("connection_name", &self.connection_name)
-            .field("domain", &self.domain)
-            .finish_non_exhaustive()
     }
 }
 
@@ -296,16 +255,14 @@ mod tests {
 
     #[test]
     fn no_secret_is_ever_shown() {
-        let broker = Nats::new("nats://u:secret@h:1,nats://secret@g:1,secret@f")
-            .user("u", "secret")
-            .token("secret");
+        let endpoint = Endpoint::new("nats://u:secret@h:1,nats://secret@g:1,secret@f");
+        let broker = Nats::new(endpoint.user("u", "secret"));
         let shown = format!("{broker:?} {:?}", broker.consumer("S", "c"));
         assert!(!shown.contains("secret"), "{shown}");
-        assert_eq!(broker.problems().len(), 1, "{:?}", broker.problems());
     }
 
     #[test]
-    fn who_one_is_stands_in_the_url_or_in_the_options() {
+    fn credentials_are_read_from_the_url() {
         let user = |user: &str, password: &str| {
             Some(Credentials::User(user.to_owned(), password.to_owned()))
         };
@@ -319,11 +276,9 @@ mod tests {
                 user("u@x", "ä/%zz"),
             ),
             (Nats::new("nats://s3cret@h"), token("s3cret")),
-            (Nats::new("nats://u:p@h").user("a", "@"), user("a", "@")),
-            (Nats::new("nats://u:p@h").token("t"), token("t")),
         ] {
             let addresses = Nats::addresses(broker.locator.fixed().unwrap()).unwrap();
-            assert!(broker.credentials(&addresses) == expected, "{broker:?}");
+            assert!(Nats::url_credentials(&addresses) == expected, "{broker:?}");
         }
     }
 

@@ -63,7 +63,7 @@ impl fmt::Display for ConsumerId {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
     #[error("{description}")]
-    Refused { code: u64, description: String },
+    Rejected { code: u64, description: String },
     #[error("JetStream does not answer: is it switched on there, for this account and domain?")]
     NoJetStream,
     /// No answer, or none that can be read.
@@ -72,32 +72,15 @@ pub(super) enum ApiError {
 }
 
 impl ApiError {
-    const NO_STREAM: u64 = 10_059;
-    const NO_CONSUMER: u64 = 10_014;
-    const NO_MESSAGE: u64 = 10_037;
-    const MESSAGE_TOO_LARGE: u64 = 10_054;
-    const HEADERS_TOO_LARGE: u64 = 10_097;
+    pub(super) const NO_STREAM: u64 = 10_059;
+    pub(super) const NO_CONSUMER: u64 = 10_014;
+    pub(super) const NO_MESSAGE: u64 = 10_037;
+    pub(super) const MESSAGE_TOO_LARGE: u64 = 10_054;
+    pub(super) const HEADERS_TOO_LARGE: u64 = 10_097;
 
-    pub(super) const fn is_no_stream(&self) -> bool {
-        matches!(self, Self::Refused { code, .. } if *code == Self::NO_STREAM)
-    }
-
-    pub(super) const fn is_no_consumer(&self) -> bool {
-        matches!(self, Self::Refused { code, .. } if *code == Self::NO_CONSUMER)
-    }
-
-    pub(super) const fn is_too_large(&self) -> bool {
-        matches!(
-            self,
-            Self::Refused {
-                code: Self::MESSAGE_TOO_LARGE | Self::HEADERS_TOO_LARGE,
-                ..
-            }
-        )
-    }
-
-    pub(super) const fn is_no_message(&self) -> bool {
-        matches!(self, Self::Refused { code, .. } if *code == Self::NO_MESSAGE)
+    /// Returns `true` if JetStream responded with this error code.
+    pub(super) const fn is(&self, expected: u64) -> bool {
+        matches!(self, Self::Rejected { code, .. } if *code == expected)
     }
 }
 
@@ -131,12 +114,12 @@ impl Connection {
     ) -> Result<Value, ApiError> {
         let subject = self.subject(verb);
         let body = body.map(Value::to_string).unwrap_or_default();
-        let answer = self.client.request(subject, body.into()).await;
-        let answer = answer.map_err(|error| match error.kind() {
+        let response = self.client.request(subject, body.into()).await;
+        let response = response.map_err(|error| match error.kind() {
             RequestErrorKind::NoResponders => ApiError::NoJetStream,
             _ => ApiError::Failed(error.into()),
         })?;
-        read(&answer.payload)
+        read(&response.payload)
     }
 
     pub(super) fn subject(&self, verb: &str) -> String {
@@ -146,13 +129,13 @@ impl Connection {
 
 /// Parses a JetStream response.
 pub(super) fn read(payload: &[u8]) -> Result<Value, ApiError> {
-    let answer: Value =
+    let response: Value =
         serde_json::from_slice(payload).map_err(|error| ApiError::Failed(error.into()))?;
-    match answer.get("error") {
-        None => Ok(answer),
+    match response.get("error") {
+        None => Ok(response),
         Some(error) => {
             let description = error.get("description").and_then(Value::as_str);
-            Err(ApiError::Refused {
+            Err(ApiError::Rejected {
                 code: error.get("err_code").and_then(Value::as_u64).unwrap_or(0),
                 description: description.unwrap_or("no reason is given").to_owned(),
             })
@@ -170,11 +153,11 @@ mod tests {
         let missing =
             br#"{"error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
         let missing = read(missing).unwrap_err();
-        assert!(missing.is_no_stream() && !missing.is_no_consumer());
+        assert!(missing.is(ApiError::NO_STREAM));
         assert_eq!(missing.to_string(), "stream not found");
         assert!(matches!(
             read(b"{\"error\":{}}"),
-            Err(ApiError::Refused { code: 0, .. })
+            Err(ApiError::Rejected { code: 0, .. })
         ));
         assert!(matches!(read(b"+OK"), Err(ApiError::Failed(_))));
     }

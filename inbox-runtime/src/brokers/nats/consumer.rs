@@ -87,7 +87,7 @@ impl ConsumerInfo {
     }
 
     /// The settings by which the stream's owner lets it drop messages early, processed or not.
-    pub(super) fn discarding(&self) -> Vec<&'static str> {
+    pub(super) fn lossy_settings(&self) -> Vec<&'static str> {
         let stream = &self.stream;
         let drops_old = stream["discard"] != "new";
         let has = |limit| positive(&stream[limit]).is_some();
@@ -117,7 +117,7 @@ impl ConsumerInfo {
     }
 
     /// The setting by which a consumer that is made anew misses what its predecessor had left.
-    fn skipping(&self) -> Option<String> {
+    fn skip_setting(&self) -> Option<String> {
         match self.consumer["deliver_policy"].as_str() {
             Some(policy @ ("new" | "last" | "last_per_subject")) => {
                 Some(format!("its `deliver_policy` {policy}"))
@@ -151,7 +151,7 @@ impl ConsumerInfo {
                     .to_owned(),
             );
         } else if let Some(when) = self.loses_position()
-            && let Some(setting) = self.skipping()
+            && let Some(setting) = self.skip_setting()
         {
             wrong(format!(
                 "forgets its place {when}, and by {setting} what waits is then lost: make it without the former"
@@ -352,7 +352,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                ConsumerInfo::new(stream, Value::Null, 0).discarding(),
+                ConsumerInfo::new(stream, Value::Null, 0).lossy_settings(),
                 [named]
             );
         }

@@ -80,36 +80,12 @@ impl ConsumerDeclaration {
         self
     }
 
-    pub(super) fn problems(&self, consumer: &str) -> Vec<String> {
-        let mut problems = Vec::new();
-        let mut wrong =
-            |what: String| problems.push(format!("the consumer `{consumer}` is declared {what}"));
-        for filter in &self.filters {
-            let is_subject = !filter.is_empty()
-                && filter.split('.').all(|token| !token.is_empty())
-                && !filter.contains(char::is_whitespace);
-            if !is_subject {
-                wrong(format!(
-                    "with the filter `{filter}`, which is no subject: write it as `orders.*` or `orders.>`"
-                ));
-            }
-        }
-        if self
-            .ack_wait
-            .is_some_and(|wait| wait.is_zero() || wait > Duration::from_secs(30 * 24 * 60 * 60))
-        {
-            wrong(format!(
-                "with an `ack_wait` of {:?}: give it some seconds, and at most 30 days",
-                self.ack_wait.unwrap_or_default()
-            ));
-        }
-        if self.max_ack_pending == Some(0) {
-            wrong("with `max_ack_pending(0)`: give it at least the prefetch".to_owned());
-        }
-        if self.deliver_from == Some(DeliverFrom::Sequence(0)) {
-            wrong("to begin with the sequence 0: streams count from 1".to_owned());
-        }
-        problems
+    /// Checks `ack_wait`, from which the source derives its timers. The server validates the other settings.
+    pub(super) fn problem(&self, consumer: &str) -> Option<String> {
+        let wait = self.ack_wait?;
+        (wait.is_zero() || wait > Duration::from_hours(30 * 24)).then(|| {
+            format!("the `ack_wait` of the consumer `{consumer}` is {wait:?}; it must be above zero and at most 30 days")
+        })
     }
 
     pub(super) fn ack_wait_or_default(&self) -> Duration {
@@ -197,36 +173,5 @@ mod tests {
         let two = one.filter("b.>").config("c");
         assert_eq!(two["filter_subjects"], json!(["a.*", "b.>"]));
         assert!(two.get("filter_subject").is_none());
-    }
-
-    #[test]
-    fn declarations_that_cannot_be_meant_are_refused() {
-        for (declaration, says) in [
-            (ConsumerDeclaration::new().filter(""), "filter"),
-            (ConsumerDeclaration::new().filter("a..b"), "`a..b`"),
-            (ConsumerDeclaration::new().filter("a b"), "`a b`"),
-            (
-                ConsumerDeclaration::new().ack_wait(Duration::ZERO),
-                "ack_wait",
-            ),
-            (
-                ConsumerDeclaration::new().ack_wait(Duration::MAX),
-                "ack_wait",
-            ),
-            (
-                ConsumerDeclaration::new().max_ack_pending(0),
-                "max_ack_pending",
-            ),
-            (
-                ConsumerDeclaration::new().deliver_from(DeliverFrom::Sequence(0)),
-                "sequence 0",
-            ),
-        ] {
-            let problems = declaration.problems("billing");
-            assert_eq!(problems.len(), 1, "{problems:?}");
-            assert!(problems[0].contains(says), "{says}: {problems:?}");
-            assert!(problems[0].contains("`billing`"), "{problems:?}");
-        }
-        assert!(ConsumerDeclaration::new().problems("billing").is_empty());
     }
 }

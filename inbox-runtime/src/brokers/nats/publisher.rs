@@ -67,9 +67,9 @@ impl JetStreamPublisher {
             .payload(envelope.payload.clone())
             .timeout(Some(self.confirm_timeout));
         let subject = destination.to_owned();
-        let answer = connection.client.send_request(subject, request).await;
-        let answer = match answer.map_err(|error| (error.kind(), error)) {
-            Ok(answer) => answer,
+        let response = connection.client.send_request(subject, request).await;
+        let response = match response.map_err(|error| (error.kind(), error)) {
+            Ok(response) => response,
             Err((RequestErrorKind::NoResponders, _)) => {
                 return Err(explain_no_responders(&connection, destination).await);
             }
@@ -78,15 +78,18 @@ impl JetStreamPublisher {
             }
             Err((_, error)) => return Err(format!("{error}{}", connection.last_error).into()),
         };
-        match connection::read(&answer.payload) {
+        match connection::read(&response.payload) {
             Ok(confirm) if confirm["seq"].is_u64() => Ok(()),
             Ok(_) | Err(ApiError::Failed(_)) => {
                 Err("what answered there is no stream of JetStream".into())
             }
-            Err(refused) if refused.is_too_large() => {
-                Err(Unpublished::Invalid(refused.to_string()))
+            Err(error)
+                if error.is(ApiError::MESSAGE_TOO_LARGE)
+                    || error.is(ApiError::HEADERS_TOO_LARGE) =>
+            {
+                Err(Unpublished::Invalid(error.to_string()))
             }
-            Err(refused) => Err(Unpublished::Rejected(refused.to_string())),
+            Err(error) => Err(Unpublished::Rejected(error.to_string())),
         }
     }
 }

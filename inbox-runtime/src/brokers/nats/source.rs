@@ -159,16 +159,18 @@ impl JetStreamSource {
         };
         let verb = format!("STREAM.INFO.{}", id.stream);
         let stream = match connection.request(&verb, None).await {
-            Err(error) if error.is_no_stream() => {
+            Err(error) if error.is(ApiError::NO_STREAM) => {
                 return Err(SourceError::new(format!(
                     "there is no stream `{}`: create it, or correct its name or the domain given to `Nats`",
                     id.stream
                 )));
             }
-            answer => answer.map_err(|error| failed("the stream cannot be looked at", error))?,
+            response => {
+                response.map_err(|error| failed("the stream cannot be looked at", error))?
+            }
         };
         let mut consumer = connection.consumer_info(id).await;
-        if consumer.as_ref().is_err_and(ApiError::is_no_consumer) {
+        if matches!(&consumer, Err(error) if error.is(ApiError::NO_CONSUMER)) {
             let declaration = self.declaration.as_ref().ok_or_else(|| self.missing())?;
             let declared = json!({
                 "stream_name": id.stream,
@@ -263,7 +265,7 @@ impl Source for JetStreamSource {
             }
         }
         if let Some(declaration) = &self.declaration {
-            problems.extend(declaration.problems(&self.consumer.name));
+            problems.extend(declaration.problem(&self.consumer.name));
         }
         problems
     }
@@ -279,7 +281,7 @@ impl Source for JetStreamSource {
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), limits);
         let mut broker_info = BrokerInfo::new(capabilities).problems(problems);
         let ConsumerId { stream, name } = &self.consumer;
-        let settings = info.discarding();
+        let settings = info.lossy_settings();
         if !settings.is_empty() {
             broker_info.warnings.push(format!(
                 "the stream `{stream}` can drop messages before they are processed, by {settings:?}: keep it in files, and \
@@ -346,8 +348,8 @@ mod tests {
             (broker.consumer("ORDERS", "bil ling"), "`bil ling`"),
             (broker.consumer("ORDERS", "*"), "JetStream consumer"),
             (
-                source().declare(ConsumerDeclaration::new().filter("a..b")),
-                "`a..b`",
+                source().declare(ConsumerDeclaration::new().ack_wait(Duration::MAX)),
+                "`ack_wait`",
             ),
         ] {
             let problems = source.problems();

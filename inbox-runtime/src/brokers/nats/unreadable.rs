@@ -64,12 +64,12 @@ async fn scan(
         let mut next = floor + 1;
         for _ in 0..MAX_SCANNED {
             let query = json!({"seq": next, "next_by_subj": filter});
-            let answer = connection
+            let response = connection
                 .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
                 .await;
-            let stored = match answer {
-                Ok(answer) => answer["message"].clone(),
-                Err(error) if error.is_no_message() => break,
+            let stored = match response {
+                Ok(response) => response["message"].clone(),
+                Err(error) if error.is(ApiError::NO_MESSAGE) => break,
                 Err(error) => return Err(error),
             };
             let sequence = stored["seq"].as_u64().unwrap_or(u64::MAX);

@@ -76,25 +76,25 @@ impl Settle for Session {
         // delivery in flight, or name a settled tag.
         let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&dispositions, cx))).await;
         // A void token gets no frame: an unknown tag would close the channel.
-        let mut answers: Vec<_> = dispositions
+        let mut results: Vec<_> = dispositions
             .iter()
             .map(|_| Err(SettleError::Gone))
             .collect();
         for (indices, sending) in &mut queued {
             (&mut *sending).await;
-            let answer = match Pin::new(sending).take_output() {
-                Some(sent) => self.answer(sent).await,
+            let outcome = match Pin::new(sending).take_output() {
+                Some(sent) => self.outcome(sent).await,
                 None => Err(None),
             };
             for index in indices {
-                answers[*index] = match &answer {
+                results[*index] = match &outcome {
                     Ok(()) => Ok(()),
                     Err(None) => Err(SettleError::Gone),
                     Err(Some(error)) => Err(SettleError::Failed(error.clone().into())),
                 };
             }
         }
-        answers
+        results
     }
 
     fn is_gone(&self) -> bool {
@@ -135,7 +135,7 @@ impl Session {
     }
 
     /// `Err(None)`: the channel ended before.
-    async fn answer(&self, sent: lapin::Result<()>) -> Result<(), Option<lapin::Error>> {
+    async fn outcome(&self, sent: lapin::Result<()>) -> Result<(), Option<lapin::Error>> {
         match sent {
             Ok(()) => Ok(()),
             Err(_) if self.is_gone() => Err(None),

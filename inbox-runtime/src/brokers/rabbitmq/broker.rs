@@ -43,7 +43,7 @@ impl RabbitMq {
     ///
     /// Without a path the virtual host is `/`, which a path writes as `/%2f`. Nothing is parsed or connected
     /// here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the source.
-    pub fn new(url: impl Into<String>) -> Self {
+    pub fn new(url: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(url.into()))
     }
 
@@ -175,7 +175,7 @@ impl RabbitMq {
         );
         match tokio::time::timeout(limit, connecting).await {
             Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(error)) => Err(SourceError::new(refusal(&shown, &error, encrypted))),
+            Ok(Err(error)) => Err(SourceError::new(connect_error(&shown, &error, encrypted))),
             Err(_) => Err(SourceError::new(format!(
                 "RabbitMQ at {shown} did not answer within {limit:?}: are host and port of the url those of a \
                  RabbitMQ server?"
@@ -185,7 +185,7 @@ impl RabbitMq {
 }
 
 /// Explains a failed connect, with a remedy.
-fn refusal(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
+fn connect_error(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
     let why = reason(error);
     let remedy = match error.kind() {
         _ if is_soft(error, &AMQPSoftError::ACCESSREFUSED) => {

@@ -48,7 +48,7 @@ pub enum ExchangeKind {
 pub struct Declaration {
     kind: QueueKind,
     pub(super) durable: bool,
-    arguments: Vec<(String, Argument)>,
+    arguments: Arguments,
     exchanges: Vec<(String, ExchangeKind)>,
     bindings: Vec<(String, String)>,
 }
@@ -123,7 +123,7 @@ impl Declaration {
         Self {
             kind,
             durable: true,
-            arguments: Vec::new(),
+            arguments: Arguments::new(),
             exchanges: Vec::new(),
             bindings: Vec::new(),
         }
@@ -160,10 +160,10 @@ impl Declaration {
         self.argument(DEAD_LETTER_EXCHANGE, exchange.into())
     }
 
-    /// Any other argument of the queue, such as `x-single-active-consumer`.
+    /// Sets any other argument of the queue, such as `x-single-active-consumer`. The last value for a name applies.
     #[must_use]
     pub fn argument(mut self, name: impl Into<String>, value: impl Into<Argument>) -> Self {
-        self.arguments.push((name.into(), value.into()));
+        self.arguments.insert(name.into(), value.into());
         self
     }
 
@@ -181,16 +181,11 @@ impl Declaration {
         self
     }
 
-    /// The least delivery limit among the arguments.
-    pub(super) fn limit_of_deliveries(&self) -> Option<i64> {
-        let limits = self
-            .arguments
-            .iter()
-            .filter_map(|(name, value)| match value {
-                Argument::Number(limit) if name == DELIVERY_LIMIT => Some(*limit),
-                _ => None,
-            });
-        limits.min()
+    pub(super) fn declared_limit(&self) -> Option<i64> {
+        match self.arguments.get(DELIVERY_LIMIT) {
+            Some(Argument::Number(limit)) => Some(*limit),
+            _ => None,
+        }
     }
 
     /// All arguments, including the kind.
@@ -200,85 +195,29 @@ impl Declaration {
             QueueKind::Classic => "classic",
         };
         let kind = (QUEUE_TYPE.to_owned(), kind.into());
-        self.arguments.iter().cloned().chain([kind]).collect()
+        self.arguments.clone().into_iter().chain([kind]).collect()
     }
 
     pub(super) const fn kind(&self) -> QueueKind {
         self.kind
     }
 
-    pub(super) fn problems(&self, queue: &str) -> Vec<String> {
-        let mut problems = Vec::new();
-        let has = |name: &str| self.arguments.iter().any(|(n, _)| n == name);
-        if self.kind == QueueKind::Quorum && !self.durable {
-            problems.push(format!(
-                "the quorum queue `{queue}` is declared as not durable, which RabbitMQ refuses: leave \
-                 `durable(false)` off, or declare a classic queue"
-            ));
-        }
-        if has(DELIVERY_LIMIT) {
-            if self.kind == QueueKind::Classic {
-                problems.push(format!(
-                    "the classic queue `{queue}` is declared with a delivery limit, which only quorum queues have: \
-                     leave `delivery_limit` off, or declare a quorum queue"
-                ));
-            } else if self.limit_of_deliveries().is_some_and(i64::is_negative) {
-                problems.push(format!(
-                    "the queue `{queue}` is declared with a negative delivery limit, which RabbitMQ 3 takes for 0: \
-                     say `unlimited_deliveries` instead"
-                ));
-            } else if !has(DEAD_LETTER_EXCHANGE) && self.limit_of_deliveries() < Some(UNLIMITED) {
-                problems.push(format!(
-                    "the queue `{queue}` is declared with a delivery limit and without a dead letter exchange, so \
-                     RabbitMQ would drop messages: name one in `dead_letter_exchange`, or leave the limit off"
-                ));
+    /// Checks the settings that the server would accept although they lose messages. The server validates the others.
+    pub(super) fn problem(&self, queue: &str) -> Option<String> {
+        let problem = match self.declared_limit() {
+            Some(..0) => {
+                "a negative delivery limit, which RabbitMQ 3 takes for 0: use `unlimited_deliveries` instead"
             }
-        }
-        if has(QUEUE_TYPE) {
-            problems.push(format!(
-                "the queue `{queue}` is declared with the argument `{QUEUE_TYPE}`: `declare` sets it by the \
-                 queue's kind, leave it off"
-            ));
-        }
-        for (index, (name, _)) in self.arguments.iter().enumerate() {
-            if name.is_empty() || name.len() > 255 {
-                problems.push(format!(
-                    "the queue `{queue}` is declared with an argument whose name has {} bytes: AMQP names have 1 to \
-                     255",
-                    name.len()
-                ));
+            Some(..UNLIMITED) if !self.arguments.contains_key(DEAD_LETTER_EXCHANGE) => {
+                "a delivery limit and without a dead letter exchange, so RabbitMQ would drop messages: name one in \
+                 `dead_letter_exchange`, or remove the limit"
             }
-            if self.arguments[..index]
-                .iter()
-                .any(|(earlier, _)| earlier == name)
-            {
-                problems.push(format!(
-                    "the queue `{queue}` is declared with the argument `{name}` twice: leave one off"
-                ));
+            _ if self.arguments.contains_key(QUEUE_TYPE) => {
+                "the argument `x-queue-type`, which its `QueueKind` sets: remove the argument"
             }
-        }
-        for (name, _) in &self.exchanges {
-            if !(1..=255).contains(&name.len()) || name.starts_with("amq.") {
-                problems.push(format!(
-                    "the exchange `{name}` cannot be declared: its name must have 1 to 255 bytes, and those that begin \
-                     with `amq.` are the server's own and need no `exchange`"
-                ));
-            }
-        }
-        for (exchange, routing_key) in &self.bindings {
-            if exchange.is_empty() {
-                problems.push(format!(
-                    "the queue `{queue}` is bound to an exchange without a name, which RabbitMQ refuses: the default \
-                     exchange reaches every queue by its name, leave that `bind` off"
-                ));
-            }
-            for name in [exchange, routing_key] {
-                if let Err(problem) = short(name) {
-                    problems.push(format!("a binding of the queue `{queue}`: {problem}"));
-                }
-            }
-        }
-        problems
+            _ => return None,
+        };
+        Some(format!("the queue `{queue}` is declared with {problem}"))
     }
 
     pub(super) async fn declare(

@@ -158,7 +158,7 @@ impl Queue {
                  no low delivery limit"
             ));
         }
-        let settings = self.discarding();
+        let settings = self.lossy_settings();
         if !settings.is_empty() {
             warnings.push(format!(
                 "the queue `{name}` can drop messages before they are processed, by {settings:?}: make it durable and \
@@ -169,7 +169,7 @@ impl Queue {
     }
 
     /// The settings by which the queue's owner lets it drop messages that were not processed.
-    fn discarding(&self) -> Vec<&str> {
+    fn lossy_settings(&self) -> Vec<&str> {
         let drops = !self.has_dead_letter_exchange();
         let overflow = self.arguments.get("x-overflow");
         let drops_head = drops && overflow.is_none_or(|how| *how == "drop-head".into());
@@ -226,7 +226,7 @@ mod tests {
                 &["x-expires", "durable"],
             ),
         ] {
-            assert_eq!(Queue::guess("q", &declaration).discarding(), named);
+            assert_eq!(Queue::guess("q", &declaration).lossy_settings(), named);
         }
     }
 }

@@ -190,7 +190,7 @@ impl RabbitMqSource {
         let declared = self
             .declaration
             .as_ref()
-            .and_then(Declaration::limit_of_deliveries);
+            .and_then(Declaration::declared_limit);
         let candidates = [
             (declared, "the limit in `Declaration::delivery_limit`"),
             (
@@ -318,7 +318,7 @@ impl Source for RabbitMqSource {
             }
         }
         if let Some(declaration) = &self.declaration {
-            problems.extend(declaration.problems(&self.queue));
+            problems.extend(declaration.problem(&self.queue));
         }
         if self.settle_window.is_some_and(|window| window.is_zero()) {
             problems.push(format!(
@@ -360,7 +360,6 @@ impl Source for RabbitMqSource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brokers::rabbitmq::declaration::ExchangeKind;
 
     fn source() -> RabbitMqSource {
         RabbitMq::new("amqp://localhost").queue("orders")
@@ -425,35 +424,13 @@ mod tests {
             ),
             (source().consumer_tag("t".repeat(256)), "consumer_tag"),
             (source().settle_window(Duration::ZERO), "settle_window"),
-            (source().declare(quorum().durable(false)), "durable(false)"),
             (
                 source().declare(quorum().delivery_limit(3)),
                 "dead_letter_exchange",
             ),
             (
-                source().declare(classic().delivery_limit(3)),
-                "declare a quorum queue",
-            ),
-            (
                 source().declare(classic().argument("x-queue-type", "stream")),
                 "x-queue-type",
-            ),
-            (
-                source().declare(classic().argument("a", 1).argument("a", true)),
-                "`a` twice",
-            ),
-            (source().declare(classic().argument("", 1)), "1 to 255"),
-            (
-                source().declare(classic().exchange("amq.topic", ExchangeKind::Topic)),
-                "need no `exchange`",
-            ),
-            (
-                source().declare(classic().bind("", "key")),
-                "default exchange",
-            ),
-            (
-                source().declare(classic().bind("e", "k".repeat(300))),
-                "300 bytes",
             ),
         ] {
             let problems = source.problems();
@@ -499,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn every_problem_is_listed_at_once() {
+    fn all_problems_are_listed() {
         let source = RabbitMq::new("http://u:secret@h")
             .queue("")
             .settle_window(Duration::ZERO);

@@ -91,9 +91,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         loop {
-            let given = this.frames.give(buffer);
-            if given > 0 || buffer.is_empty() {
-                return Poll::Ready(Ok(given));
+            let consumed = this.frames.read_into(buffer);
+            if consumed > 0 || buffer.is_empty() {
+                return Poll::Ready(Ok(consumed));
             }
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut this.chunk))?;
             if read == 0 {
@@ -127,20 +127,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 struct Frames {
     /// `given..ready` may be read; the rest is an incomplete frame head or header frame.
     bytes: Vec<u8>,
-    given: usize,
+    consumed: usize,
     ready: usize,
     /// How many more bytes of the current frame pass unchanged.
     passing: usize,
 }
 
 impl Frames {
-    fn give(&mut self, buffer: &mut [u8]) -> usize {
-        let length = buffer.len().min(self.ready - self.given);
-        buffer[..length].copy_from_slice(&self.bytes[self.given..self.given + length]);
-        self.given += length;
-        if self.given == self.ready {
+    fn read_into(&mut self, buffer: &mut [u8]) -> usize {
+        let length = buffer.len().min(self.ready - self.consumed);
+        buffer[..length].copy_from_slice(&self.bytes[self.consumed..self.consumed + length]);
+        self.consumed += length;
+        if self.consumed == self.ready {
             self.bytes.drain(..self.ready);
-            (self.given, self.ready) = (0, 0);
+            (self.consumed, self.ready) = (0, 0);
         }
         length
     }
@@ -330,9 +330,9 @@ mod tests {
             frames.take(piece);
             let mut buffer = [0; 5];
             loop {
-                match frames.give(&mut buffer) {
+                match frames.read_into(&mut buffer) {
                     0 => break,
-                    given => out.extend_from_slice(&buffer[..given]),
+                    consumed => out.extend_from_slice(&buffer[..consumed]),
                 }
             }
         }
@@ -386,14 +386,14 @@ mod tests {
 
     #[test]
     fn names_become_text_and_depths_become_bytes() {
-        let given = frame(2, &header(1 << 13, &table(b"\xff", &nested(5_000))));
-        let sanitized = through(&given, 1000);
-        assert_eq!(sanitized.len(), given.len());
-        let different: Vec<(u8, u8)> = given
+        let consumed = frame(2, &header(1 << 13, &table(b"\xff", &nested(5_000))));
+        let sanitized = through(&consumed, 1000);
+        assert_eq!(sanitized.len(), consumed.len());
+        let different: Vec<(u8, u8)> = consumed
             .iter()
             .zip(&sanitized)
-            .filter(|(given, sanitized)| given != sanitized)
-            .map(|(given, sanitized)| (*given, *sanitized))
+            .filter(|(consumed, sanitized)| consumed != sanitized)
+            .map(|(consumed, sanitized)| (*consumed, *sanitized))
             .collect();
         assert_eq!(different, [(0xFF, b'?'), (b'A', b'x')]);
     }

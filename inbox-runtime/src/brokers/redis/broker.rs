@@ -46,7 +46,7 @@ impl Redis {
     /// the provider of rustls unless the application has installed one.
     ///
     /// Nothing is connected here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the source.
-    pub fn new(url: impl Into<String>) -> Self {
+    pub fn new(url: impl Into<Endpoint>) -> Self {
         let locator = Locator::Fixed(url.into());
         Self { locator }
     }

@@ -26,7 +26,7 @@ const SET_IDLE: &str = "
 
 /// Deletes idle consumers that have nothing pending. A script, because an entry that one of them read between the look
 /// and the deletion would be lost. One that still lives is made again by its next read.
-const FORGET_IDLE: &str = "
+const DELETE_IDLE_CONSUMERS: &str = "
     for _, fields in ipairs(redis.call('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])) do
         local consumer = {}
         for n = 1, #fields, 2 do consumer[fields[n]] = fields[n + 1] end
@@ -61,7 +61,7 @@ impl Group {
     pub(super) async fn exists(&self, conn: &mut Connection) -> RedisResult<bool> {
         match self.command("XPENDING").exec_async(conn).await {
             Err(error) if error.code() == Some("NOGROUP") => Ok(false),
-            answer => answer.map(|()| true),
+            response => response.map(|()| true),
         }
     }
 
@@ -78,11 +78,14 @@ impl Group {
             let create = ("CREATE", &self.stream, &self.name, START, "MKSTREAM");
             match cmd("XGROUP").arg(create).exec_async(conn).await {
                 Err(error) if error.code() == Some("BUSYGROUP") => {}
-                answer => answer?,
+                response => response?,
             }
         }
         let lease = self.lease.as_millis();
-        self.script(FORGET_IDLE).arg(lease).exec_async(conn).await
+        self.script(DELETE_IDLE_CONSUMERS)
+            .arg(lease)
+            .exec_async(conn)
+            .await
     }
 
     /// This consumer's pending entries `after` an id. After `>`: new ones, for which it waits as long as `block`.

@@ -57,26 +57,26 @@ impl RedisPublisher {
     }
 
     async fn query(&self, adds: &Pipeline) -> Result<Vec<RedisResult<()>>, SourceError> {
-        let mut answers = adds.query_async(&mut self.connection().await?).await;
+        let mut responses = adds.query_async(&mut self.connection().await?).await;
         // The client learns only now that the server has closed an idle connection. At worst this adds duplicates.
-        if answers
+        if responses
             .as_ref()
             .is_err_and(RedisError::is_connection_dropped)
         {
             *self.connection.lock().await = None;
-            answers = adds.query_async(&mut self.connection().await?).await;
+            responses = adds.query_async(&mut self.connection().await?).await;
         }
-        answers.map_err(|error| SourceError::new(format!("Redis did not answer: {error}")))
+        responses.map_err(|error| SourceError::new(format!("Redis did not answer: {error}")))
     }
 }
 
 #[async_trait]
 impl Publisher for RedisPublisher {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
-        let answers = self
+        let responses = self
             .publish_all(destination, std::slice::from_ref(envelope))
             .await;
-        answers.into_iter().collect()
+        responses.into_iter().collect()
     }
 
     /// Adds all in one round trip.
@@ -94,17 +94,17 @@ impl Publisher for RedisPublisher {
                 .arg((stream, "*", message::fields(envelope)));
         }
         let limit = self.confirm_timeout;
-        let answers = tokio::time::timeout(limit, self.query(adds.ignore_errors()))
+        let responses = tokio::time::timeout(limit, self.query(adds.ignore_errors()))
             .await
             .unwrap_or_else(|_| {
                 Err(SourceError::new(format!(
                     "Redis did not answer within {limit:?}"
                 )))
             });
-        let answers: Vec<Result<(), Unpublished>> = match answers.map_err(Arc::new) {
-            Ok(answers) => answers
+        let responses: Vec<Result<(), Unpublished>> = match responses.map_err(Arc::new) {
+            Ok(responses) => responses
                 .into_iter()
-                .map(|answer| answer.map_err(classify))
+                .map(|response| response.map_err(classify))
                 .collect(),
             Err(error) => envelopes
                 .iter()
@@ -112,14 +112,14 @@ impl Publisher for RedisPublisher {
                 .collect(),
         };
         // After a fail-over the old primary still answers, with refusals. Whoever has the lock is connecting, or fails next.
-        if answers.iter().any(Result::is_err)
+        if responses.iter().any(Result::is_err)
             && let Ok(mut slot) = self.connection.try_lock()
         {
             *slot = None;
         }
-        answers
+        responses
             .into_iter()
-            .map(|answer| answer.map_err(|why| why.at(stream)))
+            .map(|response| response.map_err(|why| why.at(stream)))
             .collect()
     }
 }

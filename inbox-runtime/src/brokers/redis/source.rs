@@ -182,20 +182,20 @@ impl Source for RedisSource {
         problems
     }
 
-    async fn inspect(&self, _needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let broker_info = self.read_settings(&mut conn).await;
         broker_info.map_err(|error| self.failed(&error))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        let mut for_acks = self.broker.connect(RESPONSE_TIMEOUT).await?;
-        let joined = self.group.join(&mut for_acks).await;
+        let mut ack_conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
+        let joined = self.group.join(&mut ack_conn).await;
         joined.map_err(|error| self.failed(&error))?;
-        let for_reads = self.broker.connect(RESPONSE_TIMEOUT).await?;
+        let read_conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let (group, field) = (self.group.clone(), self.payload_field.clone());
         Ok(assignment::open(
-            group, for_acks, for_reads, prefetch, field,
+            group, ack_conn, read_conn, prefetch, field,
         ))
     }
 }

@@ -34,7 +34,7 @@ struct State {
     delivered: BTreeMap<u64, Delivered>,
     last_delivered: u64,
     /// Assignments that still take requests.
-    takers: usize,
+    open_assignments: usize,
 }
 
 struct Delivered {
@@ -57,7 +57,7 @@ impl Requests {
                     requests: self,
                     number,
                 },
-                state.takers > 0,
+                state.open_assignments > 0,
             )
         };
         self.arrived.notify_waiters();
@@ -66,7 +66,7 @@ impl Requests {
                 return outcome.ok();
             }
             let mut state = lock(&self.state);
-            if state.takers == 0 {
+            if state.open_assignments == 0 {
                 state.queued.remove(&waiting.number);
             }
         }
@@ -74,7 +74,7 @@ impl Requests {
     }
 
     pub(super) fn open(self: &Arc<Self>, prefetch: NonZeroUsize) -> Assignment {
-        lock(&self.state).takers += 1;
+        lock(&self.state).open_assignments += 1;
         let session = Arc::new(Session {
             requests: Arc::clone(self),
             slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
@@ -110,8 +110,8 @@ impl WebhookDeliveries {
         }
         slots.close();
         let mut state = lock(&requests.state);
-        state.takers -= 1;
-        if state.takers == 0 {
+        state.open_assignments -= 1;
+        if state.open_assignments == 0 {
             state.queued.clear();
         }
     }

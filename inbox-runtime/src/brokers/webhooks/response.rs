@@ -79,12 +79,12 @@ impl IntoResponse for Rejection {
 /// The response to a request that the runtime has settled. Only an ack can make it a success.
 pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>) -> Response {
     let delay = match (disposition, &reply) {
-        (Disposition::Ack, Some(Reply::Response(answer))) => return to_http(answer),
+        (Disposition::Ack, Some(Reply::Response(stored))) => return to_http(stored),
         (Disposition::Ack, _) => return StatusCode::OK.into_response(),
         (Disposition::Nack { delay: Some(delay) }, _) => delay,
         _ => Duration::ZERO,
     };
-    let refusal = match reply {
+    let rejection = match reply {
         Some(Reply::Invalid(why)) => Rejection::invalid(why),
         Some(Reply::Rejected) => Rejection::invalid("the request was rejected"),
         Some(Reply::PayloadMismatch) => Rejection::new(
@@ -102,22 +102,22 @@ pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>
         }
         _ => Rejection::unavailable("the request cannot be processed now").retry_after(delay),
     };
-    refusal.into_response()
+    rejection.into_response()
 }
 
-fn to_http(answer: &inbox_core::Response) -> Response {
-    let mut response = Response::builder().status(answer.status);
-    for (name, value) in answer.headers.iter() {
+fn to_http(stored: &inbox_core::Response) -> Response {
+    let mut response = Response::builder().status(stored.status);
+    for (name, value) in stored.headers.iter() {
         // The server frames the body: a wrong length would garble the connection.
         if CONTENT_LENGTH != name && TRANSFER_ENCODING != name {
             response = response.header(name, value);
         }
     }
-    match response.body(Body::from(answer.body.clone())) {
+    match response.body(Body::from(stored.body.clone())) {
         Ok(response) => response,
         Err(_) => {
             let detail = "the request was processed, but the status or a header of its answer is not valid HTTP";
-            tracing::error!(?answer, "{detail}");
+            tracing::error!(?stored, "{detail}");
             Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
         }
     }

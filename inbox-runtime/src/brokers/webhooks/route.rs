@@ -25,7 +25,7 @@ const SMALL_BODY: usize = 64 << 10;
 /// What a waiting request counts as at least, which bounds their number.
 const MIN_WEIGHT: usize = 16 << 10;
 
-const BETWEEN_WARNINGS: Duration = Duration::from_mins(1);
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>(
     settings: &Settings,
@@ -44,7 +44,7 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(
     });
     let handler = move |request| async move {
         let response = route.receive(request).await;
-        response.unwrap_or_else(|refusal| route.refuse(refusal))
+        response.unwrap_or_else(|rejection| route.reject(rejection))
     };
     Router::new().route(&settings.path, axum::routing::on(settings.methods, handler))
 }
@@ -114,23 +114,23 @@ impl Route {
     }
 
     /// Warns once a minute per status: a wrong secret must be seen, and a stranger must not fill the log.
-    fn refuse(&self, refusal: Rejection) -> Response {
+    fn reject(&self, rejection: Rejection) -> Response {
         let (path, status, why) = (
             &self.settings.path,
-            refusal.status.as_u16(),
-            &refusal.detail,
+            rejection.status.as_u16(),
+            &rejection.detail,
         );
-        if self.should_log(refusal.status) {
+        if self.should_log(rejection.status) {
             tracing::warn!(path, status, why, "a request was refused");
         } else {
             tracing::debug!(path, status, why, "a request was refused");
         }
-        refusal.into_response()
+        rejection.into_response()
     }
 
     fn should_log(&self, status: StatusCode) -> bool {
         let mut warnings = lock(&self.warnings);
-        warnings.retain(|(_, at)| at.elapsed() < BETWEEN_WARNINGS);
+        warnings.retain(|(_, at)| at.elapsed() < WARNING_INTERVAL);
         let should_log = warnings.iter().all(|(other, _)| *other != status);
         if should_log {
             warnings.push((status, Instant::now()));

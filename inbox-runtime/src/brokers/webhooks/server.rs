@@ -19,7 +19,7 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER: Duration = Duration::from_secs(2);
-const AFTER_ACCEPT_ERROR: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves `router` over HTTP/1.1 until `shutdown`, then gives the requests that have begun 30 seconds to end. Dropping the
 /// future cuts them off.
@@ -36,7 +36,7 @@ pub async fn serve(listener: TcpListener, router: Router, shutdown: impl Future<
         tokio::select! {
             () = &mut shutdown => break,
             stream = accept(&listener, &mut connections) => {
-                connections.spawn(converse(stream, router.clone(), closing.child_token()));
+                connections.spawn(serve_connection(stream, router.clone(), closing.child_token()));
             }
         }
     }
@@ -65,13 +65,13 @@ async fn accept(listener: &TcpListener, connections: &mut JoinSet<()>) -> TcpStr
             // Mostly too many open files, which passes.
             Err(error) => {
                 tracing::warn!(%error, "a connection cannot be accepted; trying again");
-                sleep(AFTER_ACCEPT_ERROR).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-pub(super) async fn converse(
+pub(super) async fn serve_connection(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     router: Router,
     closing: CancellationToken,

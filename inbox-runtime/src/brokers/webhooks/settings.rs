@@ -13,13 +13,13 @@ use super::scheme::Scheme;
 /// axum's router panics beyond this.
 const MAX_CAPTURES: usize = 25;
 
-type NameCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+type IdentifyCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
 /// Who may send requests, and how that is proven.
 #[derive(Clone)]
 pub(super) enum Access {
     Sender(Arc<dyn Scheme>),
-    Client(Arc<NameCaller>),
+    Client(Arc<IdentifyCaller>),
 }
 
 #[derive(Clone)]

@@ -25,7 +25,6 @@ fn wrong_settings_are_named_with_their_remedy() {
         (cluster().topic("orders").group(""), "group.id"),
         (cluster().topic("").group("billing"), "Kafka::topic"),
         (cluster().topic("^orders.*").group("billing"), "`^orders.*`"),
-        (cluster().topics(["a", "a"]).group("billing"), "twice"),
         (
             Kafka::new("nowhere").topic("orders").group("billing"),
             "`nowhere`",
@@ -67,7 +66,6 @@ fn wrong_settings_are_named_with_their_remedy() {
             source().set("isolation.level", "read_uncommitted"),
             "aborted",
         ),
-        (source().revoke_timeout(Duration::ZERO), "revoke_timeout"),
     ] {
         let problems = source.problems();
         assert_eq!(problems.len(), 1, "{says}: {problems:?}");

@@ -62,7 +62,7 @@ fn offsets_that_the_broker_leaves_out_are_no_gap() {
 }
 
 #[test]
-fn a_record_handed_back_ends_the_run_until_it_came_again_and_is_done() {
+fn a_nacked_record_stops_the_offset_until_it_is_redelivered_and_acked() {
     let mut window = window(0..4);
     window.settle(0, Disposition::Ack);
     window.settle(1, NACK);

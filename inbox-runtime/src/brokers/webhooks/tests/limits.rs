@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::support::{ack, next, open, post, receive, receive_through, send, status};
-use crate::brokers::webhooks::server::{converse, serve};
+use crate::brokers::webhooks::server::{serve, serve_connection};
 use crate::brokers::webhooks::source::Webhook;
 
 const MIB: usize = 1 << 20;
@@ -87,7 +87,7 @@ async fn a_connection_that_stalls_or_sends_too_much_is_closed() {
     ] {
         let (mut peer, stream) = tokio::io::duplex(4096);
         let router = Webhook::unverified("/hook").router();
-        let connection = tokio::spawn(converse(stream, router, CancellationToken::new()));
+        let connection = tokio::spawn(serve_connection(stream, router, CancellationToken::new()));
         assert_eq!(
             peer.write_all(sent.as_bytes()).await.is_ok(),
             is_taken,

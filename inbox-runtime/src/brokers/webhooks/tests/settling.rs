@@ -19,10 +19,10 @@ async fn each_verdict_and_reply_has_its_response() {
     let later = Disposition::Nack {
         delay: Some(MOMENT * 21),
     };
-    let made = Response::new(201)
+    let created_at = Response::new(201)
         .header("location", "/7")
         .header("Content-Length", "9");
-    let made = Some(Reply::Response(made.body("made")));
+    let created_at = Some(Reply::Response(created_at.body("made")));
     for (hook, disposition, reply, status, retry_after) in [
         (&sender, Disposition::Ack, None, 200, None),
         (&sender, back, None, 503, Some("1")),
@@ -39,8 +39,8 @@ async fn each_verdict_and_reply_has_its_response() {
         (&client, back, Some(Reply::InProgress), 409, Some("1")),
         (&client, back, Some(Reply::Rejected), 400, None),
         (&client, back, Some(Reply::PayloadMismatch), 422, None),
-        (&client, back, made.clone(), 503, Some("1")),
-        (&client, Disposition::Ack, made, 201, None),
+        (&client, back, created_at.clone(), 503, Some("1")),
+        (&client, Disposition::Ack, created_at, 201, None),
     ] {
         let mut assignment = open(hook).await;
         let sent = send(&hook.router(), post(&[("idempotency-key", "k")], ""));
