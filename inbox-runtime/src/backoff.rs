@@ -5,7 +5,7 @@ use std::time::Duration;
 const GROWTH: f64 = 1.25;
 
 /// A fault that a message meets so often is more than a connection's memory of an old schema.
-pub(crate) const LASTING: u32 = 4;
+pub(crate) const LASTING_TRIES: u32 = 4;
 
 /// The delay before the n-th try to reach a server.
 pub(crate) fn reconnect(tries: u32) -> Duration {
@@ -34,11 +34,10 @@ pub(crate) fn exponential(first: Duration, max: Duration, n: u32) -> Duration {
         .min(max)
 }
 
-/// Between `first * 2^(n-1)` and twice that, and at most `longest`.
-pub(crate) fn between(first: Duration, longest: Duration, n: u32) -> Duration {
-    let step = exponential(first, longest, n);
-    step.saturating_add(step.mul_f64(fastrand::f64()))
-        .min(longest)
+/// Between `first * 2^(n-1)` and twice that, and at most `max`.
+pub(crate) fn between(first: Duration, max: Duration, n: u32) -> Duration {
+    let step = exponential(first, max, n);
+    step.saturating_add(step.mul_f64(fastrand::f64())).min(max)
 }
 
 /// Returns the delay after the n-th failure of a handler.

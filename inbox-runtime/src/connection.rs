@@ -15,8 +15,8 @@ use crate::db::{InboxDatabase, Session, SessionConfig};
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
 
 /// How many messages one insert takes, and how many bytes of several. MySQL limits a statement's size.
-pub(crate) const MOST_PER_INSERT: usize = 256;
-pub(crate) const MOST_BYTES_PER_INSERT: usize = 1 << 20;
+pub(crate) const MAX_INSERT_ROWS: usize = 256;
+pub(crate) const MAX_INSERT_BYTES: usize = 1 << 20;
 
 /// After so long without work a connection returns to the pool. Preparing the next one takes longer than a message.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
@@ -27,8 +27,8 @@ pub(crate) async fn limited<T>(
     what: &'static str,
     statements: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, sqlx::Error> {
-    let answer = tokio::time::timeout(limit, statements).await;
-    answer.unwrap_or_else(|_| Err(timed_out(what)))
+    let result = tokio::time::timeout(limit, statements).await;
+    result.unwrap_or_else(|_| Err(timed_out(what)))
 }
 
 /// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to
@@ -44,10 +44,10 @@ pub(crate) async fn read<'a, Db: InboxDatabase, T>(
 ) -> sqlx::Result<T> {
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let mut reading = conn.conn.begin().await?;
-    let answer = queries(&mut reading, &statements).await?;
+    let result = queries(&mut reading, &statements).await?;
     reading.rollback().await?;
     conn.done();
-    Ok(answer)
+    Ok(result)
 }
 
 /// A connection for statements that need no transaction. It is closed unless [`finish`](Self::finish) succeeds.

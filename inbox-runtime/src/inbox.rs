@@ -176,10 +176,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// with a timeout of zero, which they complete in the background.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> ShutdownReport {
         let cx = Arc::clone(&self.cx);
-        let _when_dropped = (
-            cx.stop.clone().drop_guard(),
-            cx.cut_off.clone().drop_guard(),
-        );
+        let _when_dropped = (cx.stop.clone().drop_guard(), cx.abort.clone().drop_guard());
         // A task of its own, so that the orderly end does not depend on being polled by the caller.
         let mut running = pin!(joined(self.spawn()));
         tokio::select! {
@@ -192,7 +189,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let stopped = match tokio::time::timeout(cx.settings.shutdown_timeout, &mut running).await {
             Ok(stopped) => stopped,
             Err(_) => {
-                cx.cut_off.cancel();
+                cx.abort.cancel();
                 running.await
             }
         };
@@ -252,12 +249,12 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 .map(|reporter| tokio::spawn(reporter.run(handlers_ended.clone()))),
         );
         let mut ending = pin!(async {
-            let mut cut_off = 0;
+            let mut aborted = 0;
             if workers.is_empty() {
                 cx.stop.cancelled().await;
             }
             for worker in workers {
-                cut_off += joined(worker).await;
+                aborted += joined(worker).await;
             }
             cx.stop.cancel();
             self.processor.calls_ended().await;
@@ -267,11 +264,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
             for task in tasks {
                 joined(task).await;
             }
-            cut_off
+            aborted
         });
         // What was not started goes back at once, for other processes to have, not when the last handler is done.
         let mut nacked = 0;
-        let cut_off = loop {
+        let aborted = loop {
             let unstarted = async {
                 cx.stop.cancelled().await;
                 dispatcher.queue.drain().await
@@ -279,14 +276,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
             tokio::select! {
                 biased;
                 jobs = unstarted => nacked += nack(jobs, None).await,
-                cut_off = &mut ending => break cut_off,
+                aborted = &mut ending => break aborted,
             }
         };
         nacked += nack(dispatcher.queue.try_drain(), None).await;
-        ShutdownReport {
-            nacked,
-            aborted: cut_off,
-        }
+        ShutdownReport { nacked, aborted }
     }
 }
 

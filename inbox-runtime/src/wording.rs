@@ -26,11 +26,11 @@ pub(crate) fn in_words(time: Duration) -> String {
 pub(crate) fn out_of_range(
     name: &str,
     value: Duration,
-    shortest: Duration,
-    longest: Duration,
+    min: Duration,
+    max: Duration,
 ) -> Option<String> {
-    (value < shortest || value > longest)
-        .then(|| format!("{name}({value:?}) must be between {shortest:?} and {longest:?}"))
+    (value < min || value > max)
+        .then(|| format!("{name}({value:?}) must be between {min:?} and {max:?}"))
 }
 
 pub(crate) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {

@@ -84,7 +84,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             .subscribers
             .retain(|it| listens_to(&it.handler.spec, &route.source));
         receivers.push(BrokerReceiver {
-            watch: Arc::new(SourceTracker {
+            tracker: Arc::new(SourceTracker {
                 health: ConditionTracker::default(),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
@@ -98,7 +98,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .publishers
         .pop()
         .map(|publisher| Relay::new(publisher, &config.tables));
-    let relay_watch = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
+    let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let cx = Arc::new(Context {
         settings: config.settings,
         concurrency,
@@ -113,12 +113,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
         exclusive: [Exclusive::default(), Exclusive::default()],
         published: Notify::new(),
         without_relay: relay.is_none().then(Once::new),
-        monitor: monitor(&any_source, &receivers, relay_watch, stop.clone()),
+        monitor: monitor(&any_source, &receivers, relay_tracker, stop.clone()),
         clock,
         traces: config.traces,
         hook: config.hook,
         stop,
-        cut_off: CancellationToken::new(),
+        abort: CancellationToken::new(),
     });
     let retentions = Retentions::longest(records.retentions());
     let interval = cx.settings.report_interval;
@@ -189,7 +189,7 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
         LaneBacklog {
             consumer: ConsumerName::new(consumer).ok(),
             is_stored: specs().any(|spec| spec.is_stored()),
-            appetite: config
+            capacity: config
                 .workers_of(consumer)
                 .saturating_mul(batch.unwrap_or(1)),
             is_due: Flag::default(),
@@ -287,7 +287,7 @@ fn monitor<Db: InboxDatabase>(
         .map(|route| (route.source.clone(), Arc::clone(&route.unrouted)));
     let sources = receivers
         .iter()
-        .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.watch)));
+        .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.tracker)));
     Monitor::new(
         consumers.collect(),
         unrouted.collect(),

@@ -12,7 +12,7 @@ use super::assemble::assemble;
 use super::checks;
 use super::values::Config;
 use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
-use crate::dispatch::{SourceChecks, Storable};
+use crate::dispatch::{PayloadLimit, SourceChecks};
 use crate::inbox::Inbox;
 use crate::maintenance::{inspect, migrate_tables};
 use crate::observe::Clock;
@@ -44,7 +44,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     let mut inspected = join_all(inspections).await;
     for (info, checks) in &mut inspected {
         checks.warn(info);
-        problems.extend(checks.unmet(info));
+        problems.extend(checks.problems(info));
     }
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
@@ -134,7 +134,7 @@ fn source_checks<Db: InboxDatabase>(
         handlers,
         retention: config.settings.retention.processed,
         redelivery_window: stated.map(|(_, window)| *window).max(),
-        storable: inspection.map(|inspection| Storable {
+        payload_limit: inspection.map(|inspection| PayloadLimit {
             database: Db::NAME,
             bytes: inspection.max_payload.0,
             limited_by: inspection.max_payload.1,

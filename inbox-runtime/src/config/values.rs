@@ -125,7 +125,7 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn prefetch(&self) -> usize {
         self.prefetch.unwrap_or_else(|| {
             let batches = self.specs().filter_map(|spec| Some(spec.batch?.max));
-            let largest_group = batches.fold(self.sharing().most().max(1), usize::max);
+            let largest_group = batches.fold(self.sharing().max().max(1), usize::max);
             let per_worker = largest_group.saturating_mul(2);
             per_worker
                 .saturating_mul(self.concurrency())

@@ -11,7 +11,7 @@ pub(crate) struct Backlog {
     /// There is work for the reaper.
     pub(crate) has_stale: Flag,
     /// Wakes the leaser.
-    pub(crate) news: Notify,
+    pub(crate) wake_leaser: Notify,
     /// Wakes the poller: this process has written a message that is due later.
     pub(crate) scheduled: Notify,
 }
@@ -22,7 +22,7 @@ pub(crate) struct LaneBacklog {
     /// Whether the consumer has a stored handler.
     pub(crate) is_stored: bool,
     /// How many messages its workers take at once.
-    pub(crate) appetite: usize,
+    pub(crate) capacity: usize,
     pub(crate) is_due: Flag,
 }
 
@@ -38,7 +38,7 @@ impl Backlog {
         Self {
             lanes,
             has_stale: Flag::default(),
-            news: Notify::new(),
+            wake_leaser: Notify::new(),
             scheduled: Notify::new(),
         }
     }
@@ -51,13 +51,13 @@ impl Backlog {
     pub(crate) fn note_due(&self, consumer: &str) {
         if let Some(lane) = self.lanes.iter().find(|lane| lane.name() == consumer) {
             lane.is_due.raise();
-            self.news.notify_one();
+            self.wake_leaser.notify_one();
         }
     }
 
     pub(crate) fn note_stale(&self) {
         self.has_stale.raise();
-        self.news.notify_one();
+        self.wake_leaser.notify_one();
     }
 }
 

@@ -404,7 +404,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         };
         let mut message = route.message(envelope, handler, history);
         message.is_redelivered = self.request.is_redelivered;
-        let permit = conn.cx.turn_to_write().await;
+        let permit = conn.cx.write_permit().await;
         let outcome = match target {
             Ok((handler, id)) => {
                 let group = Group::new(handler, once((message, id)), false, permit);

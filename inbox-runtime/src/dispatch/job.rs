@@ -9,7 +9,7 @@ use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
-use crate::backoff::LASTING;
+use crate::backoff::LASTING_TRIES;
 use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::process::{
     FEW_ATTEMPTS, Fault, Finished, History, LeasedRow, Message, Outcome, Registered, Retry,
@@ -310,7 +310,9 @@ impl<Db: InboxDatabase> Job<Db> {
                     .receipt
                     .earlier_deliveries
                     .saturating_add(self.history.uncounted_tries);
-                fault == Fault::Schema && self.receipt.waited().is_none() && earlier_tries < LASTING
+                fault == Fault::Schema
+                    && self.receipt.waited().is_none()
+                    && earlier_tries < LASTING_TRIES
             }
             _ => false,
         };

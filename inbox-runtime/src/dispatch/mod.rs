@@ -36,5 +36,5 @@ pub(crate) use receiver::BrokerReceiver;
 pub(crate) use route::{Route, Subscriber};
 pub(crate) use routing::enqueue;
 pub(crate) use settle::{Settler, nack};
-pub(crate) use source_checks::{SourceChecks, Storable};
+pub(crate) use source_checks::{PayloadLimit, SourceChecks};
 pub(crate) use worker::run_worker;

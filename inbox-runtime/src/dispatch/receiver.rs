@@ -24,7 +24,7 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) source: Box<dyn Source>,
     pub(crate) route: Route<Db>,
     pub(crate) checks: SourceChecks,
-    pub(crate) watch: Arc<SourceTracker>,
+    pub(crate) tracker: Arc<SourceTracker>,
 }
 
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                     }
                 }
             };
-            self.watch.health.record_down(&error);
+            self.tracker.health.record_down(&error);
             tracing::warn!(
                 source = %self.route.source,
                 system = self.route.system,
@@ -68,19 +68,19 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         let mut resumed = pin!(dispatcher.wait_for_pause_state(&self.route, false));
         if resumed.as_mut().now_or_never().is_none() {
             // The instance must stay ready, or the deploy that the pause waits for could not be rolled out.
-            self.watch.health.record_up();
+            self.tracker.health.record_up();
             resumed.await;
         }
         let opening = async {
             let info = self.source.inspect(&self.checks.limits).await?;
             self.checks.warn(&info);
-            let problems = self.checks.unmet(&info);
+            let problems = self.checks.problems(&info);
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));
             }
             let assignment = self.source.open(dispatcher.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
-            self.watch.health.record_up();
+            self.tracker.health.record_up();
             Ok((assignment, Arc::new(self.route.with(info.capabilities))))
         };
         let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
@@ -97,7 +97,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
     ) -> Result<(), SourceError> {
         // Of this assignment alone: what an earlier one left behind is void, and may linger.
         let prefetch = Prefetch::new(dispatcher.prefetch);
-        self.watch.meters.follow(&prefetch.slots);
+        self.tracker.meters.follow(&prefetch.slots);
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
         loop {
             // The source is asked even while every slot is taken: that is how its loss is noticed.
@@ -109,16 +109,16 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
-            self.watch.meters.consumed.increment(1);
+            self.tracker.meters.consumed.increment(1);
             // Here, because the only worker may be the one that has the copy.
             if route.capabilities.peer == Peer::Client
                 && routing::is_in_flight(dispatcher, &route, &delivery.envelope)
             {
                 assignment.settle.reply(&delivery.token, Reply::InProgress);
-                let verdicts = vec![(delivery.token, Disposition::Nack { delay: None })];
+                let dispositions = vec![(delivery.token, Disposition::Nack { delay: None })];
                 dispatcher
                     .cx
-                    .unless_stopped(assignment.settle.settle(verdicts))
+                    .unless_stopped(assignment.settle.settle(dispositions))
                     .await;
                 continue;
             }

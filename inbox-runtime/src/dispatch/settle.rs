@@ -15,7 +15,7 @@ use super::job::{Job, Status};
 use super::queue::Taken;
 use super::receipt::Receipt;
 use super::route::Route;
-use crate::backoff::LASTING;
+use crate::backoff::LASTING_TRIES;
 use crate::db::InboxDatabase;
 use crate::observe::FailPoint;
 use crate::process::{
@@ -242,7 +242,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     fn leave_for_another_version(&self, job: &Job<Db>, problem: &str) -> Result<(), Retry> {
         let row = job
             .row()
-            .filter(|row| row.is_kept && row.unreadable.is_none());
+            .filter(|row| row.is_stored_mode && row.unreadable.is_none());
         let Some(age) = row
             .and_then(|row| row.age)
             .filter(|age| *age < RetryPolicy::DAY)
@@ -266,7 +266,7 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
         Status::Paused if job.row().is_some_and(|row| row.consumer.is_none()) => RECHECK_INTERVAL,
         Status::Paused => return Next::Nack(None),
         Status::Waiting {
-            why: Retry::CutOff | Retry::Refused,
+            why: Retry::Aborted | Retry::Refused,
             ..
         } => return Next::Nack(None),
         Status::Waiting { until, why } => {
@@ -274,7 +274,7 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
             // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
             let stays_for_now = job.receipt.peer != Peer::Broker
                 && matches!(why, Retry::Infrastructure(_) | Retry::Postponed { .. })
-                && job.history.uncounted_tries < LASTING
+                && job.history.uncounted_tries < LASTING_TRIES
                 && delay <= MAX_REQUEST_DELAY;
             if job.source_can_delay(delay, why) && !job.has_pending_writes() && !stays_for_now {
                 return Next::Nack(Some(delay));

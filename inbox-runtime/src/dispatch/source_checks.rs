@@ -22,14 +22,14 @@ pub(crate) struct SourceChecks {
     /// How long a message of it can come again, as the builder was told.
     pub(crate) redelivery_window: Option<Duration>,
     /// The largest payload that the database stores, once that is known.
-    pub(crate) storable: Option<Storable>,
+    pub(crate) payload_limit: Option<PayloadLimit>,
     /// The warnings of the last check.
     pub(crate) warned: Vec<String>,
 }
 
 /// The largest payload that a database stores.
 #[derive(Debug, Clone)]
-pub(crate) struct Storable {
+pub(crate) struct PayloadLimit {
     pub(crate) database: &'static str,
     pub(crate) bytes: u64,
     pub(crate) limited_by: &'static str,
@@ -47,19 +47,19 @@ impl SourceChecks {
     }
 
     /// What is wrong with a source that is as its broker says.
-    pub(crate) fn unmet(&self, info: &BrokerInfo) -> Vec<String> {
+    pub(crate) fn problems(&self, info: &BrokerInfo) -> Vec<String> {
         let of_broker = info.problems.iter();
         let mut problems: Vec<_> = of_broker
             .map(|problem| format!("source `{}`: {problem}", self.source))
             .collect();
-        problems.extend(self.settling(&info.capabilities));
-        problems.extend(self.remembering(&info.capabilities));
-        problems.extend(self.storing(&info.capabilities));
+        problems.extend(self.check_ack_deadline(&info.capabilities));
+        problems.extend(self.check_retention(&info.capabilities));
+        problems.extend(self.check_payload_limit(&info.capabilities));
         problems
     }
 
     /// A handler must be able to end before the broker delivers its message once more.
-    fn settling(&self, capabilities: &Capabilities) -> Vec<String> {
+    fn check_ack_deadline(&self, capabilities: &Capabilities) -> Vec<String> {
         let Some(window) = capabilities.settle_window else {
             return Vec::new();
         };
@@ -79,7 +79,7 @@ impl SourceChecks {
     }
 
     /// Claims must outlive the last redelivery of their message.
-    fn remembering(&self, capabilities: &Capabilities) -> Option<String> {
+    fn check_retention(&self, capabilities: &Capabilities) -> Option<String> {
         let (stated, known) = (self.redelivery_window, capabilities.redelivery_window);
         // Without a window nothing is known that could contradict.
         let window = stated.max(known).filter(|window| !window.is_zero())?;
@@ -113,14 +113,14 @@ impl SourceChecks {
     }
 
     /// What the database cannot store can be neither parked nor kept.
-    fn storing(&self, capabilities: &Capabilities) -> Option<String> {
-        let storable = self.storable.as_ref()?;
+    fn check_payload_limit(&self, capabilities: &Capabilities) -> Option<String> {
+        let payload_limit = self.payload_limit.as_ref()?;
         let bytes = capabilities.max_payload?;
-        (bytes > storable.bytes).then(|| {
+        (bytes > payload_limit.bytes).then(|| {
             format!(
                 "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}): a larger one could \
                  be neither parked nor kept as a dead letter; raise that limit, or lower the broker's",
-                self.source, storable.database, storable.bytes, storable.limited_by
+                self.source, payload_limit.database, payload_limit.bytes, payload_limit.limited_by
             )
         })
     }
@@ -145,7 +145,7 @@ mod tests {
             retention,
             redelivery_window: None,
             warned: Vec::new(),
-            storable: None,
+            payload_limit: None,
         }
     }
 
@@ -155,12 +155,12 @@ mod tests {
         let found = |retention: Duration, window: Option<Duration>| {
             let mut capabilities = Capabilities::new().redelivery_setting("max_age");
             capabilities.redelivery_window = window;
-            let of_broker = checks(retention).unmet(&BrokerInfo::new(capabilities));
+            let of_broker = checks(retention).problems(&BrokerInfo::new(capabilities));
             let stated = SourceChecks {
                 redelivery_window: window,
                 ..checks(retention)
             };
-            let stated = stated.unmet(&BrokerInfo::new(Capabilities::new()));
+            let stated = stated.problems(&BrokerInfo::new(Capabilities::new()));
             assert_eq!(of_broker.len(), stated.len());
             for (of_broker, stated) in of_broker.iter().zip(&stated) {
                 assert_eq!(*stated, of_broker.replace(" (`max_age`)", ""));
@@ -202,7 +202,7 @@ mod tests {
             handlers: vec![HandlerSpec::new("billing", "app::handler").timeout(timeout)],
             ..checks(Duration::MAX)
         };
-        let found = of(window * 2).unmet(&BrokerInfo::new(capabilities.clone()));
+        let found = of(window * 2).problems(&BrokerInfo::new(capabilities.clone()));
         assert_eq!(found.len(), 1, "{found:?}");
         for word in [
             "`orders`",
@@ -212,14 +212,18 @@ mod tests {
         ] {
             assert!(found[0].contains(word), "{word}: {found:?}");
         }
-        assert!(of(window).unmet(&BrokerInfo::new(capabilities)).is_empty());
+        assert!(
+            of(window)
+                .problems(&BrokerInfo::new(capabilities))
+                .is_empty()
+        );
     }
 
     #[test]
     fn what_the_broker_finds_is_reported_with_the_sources_name() {
         let info = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
         assert_eq!(
-            checks(Duration::MAX).unmet(&info),
+            checks(Duration::MAX).problems(&info),
             ["source `orders`: no ack policy"]
         );
     }

@@ -45,7 +45,7 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(
         }
     }
     worker.settler.release().await;
-    worker.settler.conn.cut_off
+    worker.settler.conn.aborted
 }
 
 struct Worker<'d, Db: InboxDatabase> {

@@ -145,7 +145,7 @@ impl ConsumerRecords {
         if self.by_name.iter().all(is_current) {
             return Ok(());
         }
-        let _turn = cx.turn_to_write().await;
+        let _turn = cx.write_permit().await;
         let mut session = cx.open_session().await?;
         let writing = async {
             session.begin(&cx.begin).await?;

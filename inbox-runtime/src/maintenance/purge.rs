@@ -172,7 +172,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         });
         let result = self
             .cx
-            .cut_off
+            .abort
             .run_until_cancelled(purging)
             .await
             .ok_or(Ended::Stopping)?;

@@ -88,7 +88,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let (_turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
+        let (_turn, mut conn) = cx
+            .write_permit_with(Checkout::new(&cx.pool, statements))
+            .await?;
         let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
         let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
         let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
@@ -143,7 +145,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
     async fn update_table_stats(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
-        let (turn, mut conn) = cx.turn_with(Checkout::new(&cx.pool, statements)).await?;
+        let (turn, mut conn) = cx
+            .write_permit_with(Checkout::new(&cx.pool, statements))
+            .await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         let is_ours = rows
             .take_turn::<TablesReport>("", MEASUREMENT_TIMEOUT)
@@ -158,7 +162,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             let begun = Instant::now();
             let new = stats.insert(measure::<Db>(conn.get(), statements).await?);
             let time = time.max(begun.elapsed() * 100);
-            let _turn = cx.turn_to_write().await;
+            let _turn = cx.write_permit().await;
             let mut rows = ReportRows::<Db>::new(conn.get(), statements);
             rows.put("", &*new, time).await?;
             rows.remove_expired(&[ProcessReport::KIND]).await?;

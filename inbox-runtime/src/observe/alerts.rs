@@ -19,19 +19,19 @@ pub const LOG_FILTER: &str =
     "info,sqlx=warn,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
 
 /// From when on a alert is an error. A restart of a server is over sooner, and so is the health's memory of one fault.
-pub(crate) const TOO_LONG: Duration = Duration::from_mins(2);
+pub(crate) const ALERT_AFTER: Duration = Duration::from_mins(2);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPEAT: Duration = Duration::from_mins(1);
 
-/// Logs an error each minute while the inbox has needed attention for [`TOO_LONG`]. Never ends, and may be dropped.
+/// Logs an error each minute while the inbox has needed attention for [`ALERT_AFTER`]. Never ends, and may be dropped.
 pub(crate) async fn log_alerts(monitor: Monitor) {
     loop {
         let fine_at = Instant::now();
         let mut has_told = false;
         sleep(CHECK_INTERVAL).await;
         while let alerts @ [_, ..] = &*monitor.health().alerts() {
-            if fine_at.elapsed() >= TOO_LONG {
+            if fine_at.elapsed() >= ALERT_AFTER {
                 has_told = true;
                 tracing::error!(
                     minutes = fine_at.elapsed().as_secs() / 60,

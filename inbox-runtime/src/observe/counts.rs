@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use super::event::Event;
 use super::metrics::Meters;
-use super::throttle::Every;
+use super::throttle::Throttle;
 
 /// After so many failed tries in a row, or dead letters in a series, somebody should look.
-pub(super) const TOO_MANY: u32 = 10;
+pub(super) const ALERT_THRESHOLD: u32 = 10;
 
 /// A series of dead letters is over after so long without one.
-const END_OF_SERIES: Duration = Duration::from_secs(60);
+const SERIES_GAP: Duration = Duration::from_secs(60);
 
 /// How often messages had each outcome since the inbox was built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -80,7 +80,7 @@ pub(crate) struct Counters {
     series: Mutex<Option<(Instant, u32)>>,
     pub(crate) open_breakers: AtomicU32,
     /// When a message that has been failing for long is logged as an error.
-    pub(crate) alarm: Every,
+    pub(crate) alarm: Throttle,
 }
 
 impl Counters {
@@ -91,7 +91,7 @@ impl Counters {
             failed_in_a_row: AtomicU32::new(0),
             series: Mutex::default(),
             open_breakers: AtomicU32::new(0),
-            alarm: Every::new(Duration::from_mins(1)),
+            alarm: Throttle::new(Duration::from_mins(1)),
         }
     }
 
@@ -118,7 +118,7 @@ impl Counters {
 
     fn series(&self) -> MutexGuard<'_, Option<(Instant, u32)>> {
         let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
-        series.take_if(|(last, _)| last.elapsed() >= END_OF_SERIES);
+        series.take_if(|(last, _)| last.elapsed() >= SERIES_GAP);
         series
     }
 
@@ -127,6 +127,6 @@ impl Counters {
     }
 
     pub(super) fn is_failing(&self) -> bool {
-        self.failed_in_a_row.load(Relaxed) >= TOO_MANY
+        self.failed_in_a_row.load(Relaxed) >= ALERT_THRESHOLD
     }
 }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::counts::TOO_MANY;
+use super::counts::ALERT_THRESHOLD;
 use crate::db::FailureText;
 
 /// The state of an inbox. [`is_ready`](Self::is_ready) and [`needs_attention`](Self::needs_attention) sum it up.
@@ -94,7 +94,7 @@ impl Health {
             );
         }
         let dead_letters = self.recent_dead_letters;
-        if dead_letters >= TOO_MANY.into() {
+        if dead_letters >= ALERT_THRESHOLD.into() {
             alerts.push(format!(
                 "{dead_letters} deliveries have ended in a dead letter lately; a minute without one ends this"
             ));
@@ -197,15 +197,15 @@ mod tests {
 
     #[test]
     fn what_is_down_tells_since_when_and_how_often_it_was_tried() {
-        let watched = ConditionTracker::default();
-        assert_eq!(watched.condition(), Condition::Starting);
-        watched.record_down(&std::io::Error::other("first"));
-        watched.record_down(&std::io::Error::other("second"));
+        let tracker = ConditionTracker::default();
+        assert_eq!(tracker.condition(), Condition::Starting);
+        tracker.record_down(&std::io::Error::other("first"));
+        tracker.record_down(&std::io::Error::other("second"));
         assert!(matches!(
-            watched.condition(),
+            tracker.condition(),
             Condition::Down { failures: 2, error, .. } if error == "second"
         ));
-        watched.record_up();
-        assert_eq!(watched.condition(), Condition::Up);
+        tracker.record_up();
+        assert_eq!(tracker.condition(), Condition::Up);
     }
 }

@@ -13,7 +13,7 @@ mod throttle;
 mod trace;
 
 pub use alerts::LOG_FILTER;
-pub(crate) use alerts::{TOO_LONG, log_alerts};
+pub(crate) use alerts::{ALERT_AFTER, log_alerts};
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;

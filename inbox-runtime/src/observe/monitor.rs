@@ -13,7 +13,7 @@ use super::metrics::{HAS_METRICS, SourceMeters, record_health};
 use super::relay::{RelayStatus, RelayTracker};
 
 /// For how long a fault is shown. One that lasts is met again sooner.
-const FAULT_SHOWN: Duration = Duration::from_secs(60);
+const FAULT_DISPLAY_TIME: Duration = Duration::from_secs(60);
 
 /// An outbox is stuck when a message has been in it for so long.
 const MAX_OUTBOX_LAG: Duration = Duration::from_secs(60);
@@ -124,7 +124,7 @@ impl Monitor {
             is_outbox_stuck: self
                 .relay()
                 .is_some_and(|relay| relay.outbox.dead > 0 || relay.outbox.lag >= MAX_OUTBOX_LAG),
-            fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_SHOWN).then_some(text)),
+            fault: fault.and_then(|(at, text)| (at.elapsed() < FAULT_DISPLAY_TIME).then_some(text)),
         }
     }
 

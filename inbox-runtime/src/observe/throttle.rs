@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 /// Says yes at most once in an interval.
 #[derive(Debug)]
-pub(crate) struct Every {
+pub(crate) struct Throttle {
     interval: Duration,
     last: Mutex<Option<Instant>>,
 }
 
-impl Every {
+impl Throttle {
     pub(super) const fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -18,7 +18,7 @@ impl Every {
         }
     }
 
-    pub(crate) fn take_turn(&self) -> bool {
+    pub(crate) fn try_acquire(&self) -> bool {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = last.is_none_or(|last| last.elapsed() >= self.interval);
         if is_due {

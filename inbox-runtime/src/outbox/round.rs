@@ -151,7 +151,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         round: &Round,
         outcomes: &[(i64, PublishOutcome)],
     ) -> sqlx::Result<bool> {
-        let _turn = self.cx.turn_to_write().await;
+        let _turn = self.cx.write_permit().await;
         let recording = async {
             let mut has_advanced = false;
             if outcomes.is_empty() && !round.has_blocked() {

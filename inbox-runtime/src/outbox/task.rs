@@ -56,7 +56,7 @@ impl Relay {
         tokio::select! {
             () = Task::new(&cx, self).serve(&handlers_ended) => {}
             () = flush_timeout => {}
-            () = cx.cut_off.cancelled() => {}
+            () = cx.abort.cancelled() => {}
         }
     }
 }

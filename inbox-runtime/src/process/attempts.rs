@@ -19,31 +19,31 @@ pub(crate) enum Attempts {
 
 /// A failure, with what came before it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Spent {
+pub(crate) struct FailedAttempt {
     /// This one included.
     pub(crate) attempts: u32,
     pub(crate) since_first: Duration,
     /// The delay that would follow.
     pub(crate) delay: Duration,
     /// Whether a repeat can mend it.
-    pub(crate) may_pass: bool,
+    pub(crate) is_retryable: bool,
 }
 
 impl Attempts {
-    pub(crate) fn are_used_up(self, spent: Spent) -> bool {
-        let Self::AtMost(most) = self else {
+    pub(crate) fn are_exhausted(self, failed: FailedAttempt) -> bool {
+        let Self::AtMost(max) = self else {
             // Both must agree: the clock may have jumped, and an operator may have retried the message early.
-            let by_delays = spent.delay.saturating_mul(spent.attempts);
-            let is_day_over = spent.since_first.min(by_delays) >= RetryPolicy::DAY;
-            return spent.attempts >= FEW_ATTEMPTS && (is_day_over || !spent.may_pass);
+            let by_delays = failed.delay.saturating_mul(failed.attempts);
+            let is_day_over = failed.since_first.min(by_delays) >= RetryPolicy::DAY;
+            return failed.attempts >= FEW_ATTEMPTS && (is_day_over || !failed.is_retryable);
         };
-        spent.attempts >= most
+        failed.attempts >= max
     }
 
     /// Whether a message must not even run any more.
     pub(crate) const fn forbid_another(self, counted: AttemptCounts) -> bool {
         match self {
-            Self::AtMost(most) => counted.all() >= most,
+            Self::AtMost(max) => counted.all() >= max,
             Self::ForADay => AttemptCounts::new(0, counted.starts).all() >= FEW_ATTEMPTS,
         }
     }
@@ -53,20 +53,20 @@ impl Attempts {
 mod tests {
     use super::*;
 
-    fn spent(attempts: u32, since_first: Duration) -> Spent {
-        Spent {
+    fn failed(attempts: u32, since_first: Duration) -> FailedAttempt {
+        FailedAttempt {
             attempts,
             since_first,
             delay: RetryPolicy::default().after_failure(attempts),
-            may_pass: true,
+            is_retryable: true,
         }
     }
 
     #[test]
     fn the_default_goes_on_for_a_day() {
-        let mut last = spent(1, Duration::ZERO);
-        while !Attempts::ForADay.are_used_up(last) {
-            last = spent(last.attempts + 1, last.since_first + last.delay);
+        let mut last = failed(1, Duration::ZERO);
+        while !Attempts::ForADay.are_exhausted(last) {
+            last = failed(last.attempts + 1, last.since_first + last.delay);
         }
         assert_eq!(last.since_first.as_secs() / 3600, 24);
     }
@@ -74,7 +74,9 @@ mod tests {
     #[test]
     fn neither_a_clock_that_jumps_nor_early_retries_end_the_day() {
         for (attempts, hours) in [(20, 480), (5000, 1)] {
-            assert!(!Attempts::ForADay.are_used_up(spent(attempts, Duration::from_hours(hours))));
+            assert!(
+                !Attempts::ForADay.are_exhausted(failed(attempts, Duration::from_hours(hours)))
+            );
         }
     }
 }

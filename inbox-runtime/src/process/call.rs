@@ -18,7 +18,7 @@ pub(super) type Returned = Result<Option<Response>, CallError>;
 pub(super) enum Interrupted {
     Panicked(String),
     TimedOut,
-    CutOff,
+    Aborted,
 }
 
 /// Why a call did not succeed.
@@ -28,7 +28,7 @@ pub(super) enum Unhandled {
     /// The messages of a batch at these positions cannot be decoded.
     SomeUndecodable(Vec<usize>),
     TimedOut,
-    CutOff,
+    Aborted,
 }
 
 /// `running` is also dropped inside `catch_unwind`.
@@ -45,13 +45,13 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
             biased;
             returned = running => return Some(returned),
             () = tokio::time::sleep(limit) => Interrupted::TimedOut,
-            () = cx.cut_off.cancelled() => Interrupted::CutOff,
+            () = cx.abort.cancelled() => Interrupted::Aborted,
         });
         None
     };
     match (AssertUnwindSafe(calling).catch_unwind().await, interrupted) {
         (_, Some(why)) => Err(why),
-        (Ok(returned), None) => returned.ok_or(Interrupted::CutOff),
+        (Ok(returned), None) => returned.ok_or(Interrupted::Aborted),
         (Err(panic), None) => Err(Interrupted::Panicked(panic_text(&*panic))),
     }
 }
@@ -69,12 +69,12 @@ pub(super) fn interpret<Db: InboxDatabase>(
         })
     };
     Err(match ended {
-        Ok(Ok(answer)) => return Ok(answer),
+        Ok(Ok(returned)) => return Ok(returned),
         Ok(Err(error)) => catch_unwind(AssertUnwindSafe(|| classify(error, session, messages)))
             .unwrap_or_else(|panic| panicked(panic_text(&*panic))),
         Err(Interrupted::Panicked(text)) => panicked(text),
         Err(Interrupted::TimedOut) => Unhandled::TimedOut,
-        Err(Interrupted::CutOff) => Unhandled::CutOff,
+        Err(Interrupted::Aborted) => Unhandled::Aborted,
     })
 }
 

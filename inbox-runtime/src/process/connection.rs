@@ -37,7 +37,7 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     unflushed_since: Option<Instant>,
     has_lost_commits: bool,
     /// The number of handlers that the shutdown has dropped.
-    pub(crate) cut_off: usize,
+    pub(crate) aborted: usize,
 }
 
 impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
@@ -51,7 +51,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             claimed_ahead: None,
             unflushed_since: None,
             has_lost_commits: false,
-            cut_off: 0,
+            aborted: 0,
         }
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// The shutdown has begun: no transaction starts any more.
     pub(crate) stop: CancellationToken,
     /// The shutdown timeout has expired: handlers that still run are dropped.
-    pub(crate) cut_off: CancellationToken,
+    pub(crate) abort: CancellationToken,
 }
 
 impl<Db: InboxDatabase> Context<Db> {
@@ -78,27 +78,27 @@ impl<Db: InboxDatabase> Context<Db> {
 
     /// Where the database has one writer, waits until no handler runs. SQLite's own lock is not fair: a busy worker
     /// would take it again and again.
-    pub(crate) async fn turn_to_write(&self) -> Option<Permit> {
+    pub(crate) async fn write_permit(&self) -> Option<Permit> {
         match Db::MAX_CONCURRENCY {
             Some(1) => Some(self.exclusive_among(Mode::Inline).exclusive().await),
             _ => None,
         }
     }
 
-    /// The [turn to write](Self::turn_to_write) and a connection, for work that can wait. While it has the turn the worker
+    /// The [turn to write](Self::write_permit) and a connection, for work that can wait. While it has the turn the worker
     /// stands still, so that is not kept for a pool that is busy.
-    pub(crate) async fn turn_with<T>(
+    pub(crate) async fn write_permit_with<T>(
         &self,
         connecting: impl Future<Output = sqlx::Result<T>>,
     ) -> sqlx::Result<(Option<Permit>, T)> {
-        let turn = self.turn_to_write().await;
-        let limit = if turn.is_some() {
+        let permit = self.write_permit().await;
+        let limit = if permit.is_some() {
             POOL_WAIT
         } else {
             Duration::MAX
         };
         let connected = tokio::time::timeout(limit, connecting).await;
-        Ok((turn, connected.or(Err(sqlx::Error::PoolTimedOut))??))
+        Ok((permit, connected.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 
     /// Waits for `future`; `None` when the shutdown comes first.

@@ -177,7 +177,7 @@ impl<'a> Member<'a> {
         handler: &'s Registered<Db>,
     ) -> Incoming<'s> {
         // An expired lease costs no attempt, but the handler may have run under it.
-        let lost_leases = self.message.kept_row().map_or(0, |row| row.lost_leases);
+        let lost_leases = self.message.stored_row().map_or(0, |row| row.lost_leases);
         Incoming::new(
             self.message.envelope,
             self.id,
@@ -248,9 +248,9 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     }
 
     /// Returns the rows of the claimed members that are stored messages.
-    pub(super) fn kept_rows(&self) -> impl Iterator<Item = &LeasedRow> {
+    pub(super) fn stored_rows(&self) -> impl Iterator<Item = &LeasedRow> {
         self.claimed()
-            .filter_map(|member| member.message.kept_row())
+            .filter_map(|member| member.message.stored_row())
     }
 
     pub(super) fn has_no_claim(&self) -> bool {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use inbox_core::{Envelope, HandlerSpec, MessageId, Reply};
 
 use super::outcome::{Finished, Outcome, Retry};
-use crate::backoff::{self, LASTING};
+use crate::backoff::{self, LASTING_TRIES};
 use crate::db::{Lease, StoredKey};
 use crate::observe::{Counters, Event};
 
@@ -73,8 +73,8 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
-    pub(super) fn kept_row(&self) -> Option<&LeasedRow> {
-        self.row.filter(|row| row.is_kept)
+    pub(super) fn stored_row(&self) -> Option<&LeasedRow> {
+        self.row.filter(|row| row.is_stored_mode)
     }
 
     /// Returns how long the message waited in the database after its last try.
@@ -84,7 +84,9 @@ impl<'a> Message<'a> {
 
     /// Estimates which uncounted try this is. Such tries are not recorded, so a parked message is assumed to have had several.
     pub(super) fn uncounted_try(&self) -> u32 {
-        let before = self.waited().map_or(self.earlier_deliveries, |_| LASTING);
+        let before = self
+            .waited()
+            .map_or(self.earlier_deliveries, |_| LASTING_TRIES);
         before
             .saturating_add(self.history.uncounted_tries)
             .saturating_add(1)
@@ -114,7 +116,7 @@ impl<'a> Message<'a> {
                 ("undecided", Some(Event::Infrastructure))
             }
             Err(Retry::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
-            Err(Retry::CutOff | Retry::Requeue | Retry::Regroup(_)) => return,
+            Err(Retry::Aborted | Retry::Requeue | Retry::Regroup(_)) => return,
         };
         if let Some(event) = event {
             self.counters.count(event);
@@ -192,7 +194,7 @@ pub(crate) struct LeasedRow {
     pub(crate) id: Option<MessageId>,
     pub(crate) lease: Lease,
     /// Whether the row stays when the message is finished, as in stored mode. A parked row is deleted.
-    pub(crate) is_kept: bool,
+    pub(crate) is_stored_mode: bool,
     /// Whether the row was parked before the message had a handler or an id.
     pub(crate) is_unidentified: bool,
     /// Whether the handler's transaction has marked the row as done.

@@ -45,7 +45,7 @@ pub(crate) enum Retry {
     /// The sender gets a reply that explains the refusal, and decides whether to try again.
     Refused,
     /// The shutdown dropped the handler.
-    CutOff,
+    Aborted,
     /// The message did not run, and can run immediately.
     Requeue,
     /// The message can run immediately, in a group of at most this size.

@@ -29,7 +29,7 @@ impl SharingLimits {
         at_first: 1,
     };
 
-    pub(crate) fn most(self) -> usize {
+    pub(crate) fn max(self) -> usize {
         self.ordered.max(self.unordered)
     }
 }
@@ -56,12 +56,12 @@ impl Sharing {
     }
 
     pub(crate) fn limit(&self, is_ordered: bool) -> usize {
-        let most = if is_ordered {
+        let max = if is_ordered {
             self.limits.ordered
         } else {
             self.limits.unordered
         };
-        self.size.load(Relaxed).min(most)
+        self.size.load(Relaxed).min(max)
     }
 
     pub(crate) fn wants_savepoints(&self) -> bool {
@@ -76,8 +76,8 @@ impl Sharing {
         let size = self.size.load(Relaxed);
         if took >= SLOW {
             self.size.store((messages / 2).max(1), Relaxed);
-        } else if messages >= size && size < self.limits.most() {
-            self.size.store((size * 2).min(self.limits.most()), Relaxed);
+        } else if messages >= size && size < self.limits.max() {
+            self.size.store((size * 2).min(self.limits.max()), Relaxed);
         }
     }
 

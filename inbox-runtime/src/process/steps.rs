@@ -21,7 +21,7 @@ use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
 use crate::observe::{Event, FailPoint};
 
 /// How often an answer is offered to a database that takes connections.
-const TRIES_TO_REMEMBER: usize = 3;
+const MAX_STORE_TRIES: usize = 3;
 
 /// Ends the look in `session`, and runs the handler until it asks for its transaction or ends.
 pub(super) async fn run_steps<Db: InboxDatabase>(
@@ -42,18 +42,18 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         message: &member.message,
         key: handler.key(member.id),
         lease: StepLease::new(cx.settings.lease),
-        unanswered: BTreeSet::new(),
+        leased: BTreeSet::new(),
     };
     let served = calls.serve(&mut suspended).await;
     // If this fails, the next attempt waits until the lease has run out.
     let _ = calls.release().await;
-    if suspended.is_cut_off() {
+    if suspended.is_aborted() {
         tracing::warn!(
             handler = handler.spec.name,
             "the handler was cut off by the shutdown in its steps"
         );
-        conn.cut_off += 1;
-        return Err(Retry::CutOff.into());
+        conn.aborted += 1;
+        return Err(Retry::Aborted.into());
     }
     served.map(|()| suspended)
 }
@@ -64,13 +64,13 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     key: ClaimKey<'w>,
     lease: StepLease,
     /// The steps that it has leased.
-    unanswered: BTreeSet<String>,
+    leased: BTreeSet<String>,
 }
 
 impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     async fn serve(&mut self, suspended: &mut Suspended<Db>) -> Result<(), Abort<Db>> {
         let cx = self.conn.cx;
-        let most = cx.session_config.max_payload();
+        let limit = cx.session_config.max_payload();
         // Early enough for one renewal to fail.
         let next_renewal = || Instant::now() + cx.settings.lease / 3;
         let mut renew_at = next_renewal();
@@ -78,8 +78,8 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             match request {
                 Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
                 // It would fail like an outage, which costs no attempt, and the call be repeated for ever.
-                Request::Store(step, result, _) if result.json.len() as u64 > most => suspended.fail(format!(
-                    "the answer of the step `{step}` has {} bytes as JSON, and the database takes {most}; return a \
+                Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(format!(
+                    "the answer of the step `{step}` has {} bytes as JSON, and the database takes {limit}; return a \
                      reference to it",
                     result.json.len()
                 )),
@@ -98,14 +98,14 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     /// The remembered answer, or else the lease.
     async fn start(&mut self, step: String) -> Result<Option<StepResult>, Abort<Db>> {
-        let (mut session, _turn) = self.begin().await?;
+        let (mut session, _permit) = self.begin().await?;
         let state = statement(
             "leasing a step",
             session.steps(self.key).lease(&step, self.lease),
         )
         .await?;
         if matches!(state, StepState::Leased) {
-            self.unanswered.insert(step);
+            self.leased.insert(step);
         }
         self.conn.commit(session).await?;
         match state {
@@ -147,18 +147,18 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             .hook
             .reach(FailPoint::AfterCall, self.key.message_id);
         let mut stored = self.try_store(step, result).await;
-        for _ in 1..TRIES_TO_REMEMBER {
+        for _ in 1..MAX_STORE_TRIES {
             if stored.is_err() {
                 let session = self.conn.session_despite_shutdown().await?;
                 self.conn.keep(session);
                 stored = self.try_store(step, result).await;
             }
         }
-        stored.inspect(|_| _ = self.unanswered.remove(step))
+        stored.inspect(|_| _ = self.leased.remove(step))
     }
 
     async fn try_store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
-        let (mut session, _turn) = self.begin().await?;
+        let (mut session, _permit) = self.begin().await?;
         let (what, hash) = ("storing the answer of a step", self.payload_hash());
         let stored = statement(
             what,
@@ -171,10 +171,10 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     async fn renew(&mut self) -> Result<(), Retry> {
-        if self.unanswered.is_empty() {
+        if self.leased.is_empty() {
             return Ok(());
         }
-        let (mut session, _turn) = self.begin().await?;
+        let (mut session, _permit) = self.begin().await?;
         statement(
             "renewing the lease of a step",
             session.steps(self.key).renew(self.lease),
@@ -184,10 +184,10 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     async fn release(mut self) -> Result<(), Retry> {
-        if self.unanswered.is_empty() {
+        if self.leased.is_empty() {
             return Ok(());
         }
-        let (mut session, _turn) = self.begin().await?;
+        let (mut session, _permit) = self.begin().await?;
         statement(
             "ending the lease of a step",
             session.steps(self.key).release(self.lease),
@@ -198,8 +198,8 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     async fn begin(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
         let mut session = self.conn.try_session().await?;
-        let turn = self.conn.cx.turn_to_write().await;
+        let permit = self.conn.cx.write_permit().await;
         statement("BEGIN", session.begin(&self.conn.cx.begin)).await?;
-        Ok((session, turn))
+        Ok((session, permit))
     }
 }

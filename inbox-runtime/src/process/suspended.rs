@@ -61,8 +61,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
             let State::Running(running) = &mut self.state else {
                 // Of two steps side by side, one may have answered just before the other ended the handler.
                 match self.requests.try_recv().ok()? {
-                    StepRequest::Store(name, answer, reply) => {
-                        return Some(Request::Store(name, answer, reply));
+                    StepRequest::Store(name, result, reply) => {
+                        return Some(Request::Store(name, result, reply));
                     }
                     _ => continue,
                 }
@@ -83,8 +83,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 Ok(Ok(Some(StepRequest::Start(name, reply)))) => {
                     return Some(Request::Start(name, reply));
                 }
-                Ok(Ok(Some(StepRequest::Store(name, answer, reply)))) => {
-                    return Some(Request::Store(name, answer, reply));
+                Ok(Ok(Some(StepRequest::Store(name, result, reply)))) => {
+                    return Some(Request::Store(name, result, reply));
                 }
                 Ok(Ok(Some(StepRequest::Begin(reply)))) => self.wait_for_tx(reply),
                 Ok(Ok(Some(StepRequest::Fail(problem)))) => self.fail(problem),
@@ -99,8 +99,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
         self.state = State::Failed(problem);
     }
 
-    pub(super) const fn is_cut_off(&self) -> bool {
-        matches!(self.state, State::Ended(Err(Interrupted::CutOff)))
+    pub(super) const fn is_aborted(&self) -> bool {
+        matches!(self.state, State::Ended(Err(Interrupted::Aborted)))
     }
 
     fn wait_for_tx(&mut self, reply: oneshot::Sender<StepsTx<Db>>) {

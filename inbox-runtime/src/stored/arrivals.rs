@@ -8,20 +8,20 @@ use std::time::{Instant, SystemTime};
 
 use inbox_core::MessageId;
 
-use crate::connection::{MOST_BYTES_PER_INSERT, MOST_PER_INSERT};
+use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
 use crate::dispatch::{Job, Status, Subscriber};
 use crate::process::Invalid;
 
 /// Where a message goes in the table.
-pub(super) struct Place<Db: InboxDatabase> {
+pub(super) struct Placement<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     pub(super) id: MessageId,
     pub(super) ordering_key: Option<StoredKey>,
     pub(super) not_before: Option<SystemTime>,
 }
 
-impl<Db: InboxDatabase> Place<Db> {
+impl<Db: InboxDatabase> Placement<Db> {
     pub(super) fn key(&self) -> ClaimKey<'_> {
         ClaimKey {
             consumer: self.subscriber.handler.consumer.as_str(),
@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> Place<Db> {
         let not_before = handler
             .spec
             .not_before
-            .map_or(Ok(None), |place| job.envelope.not_before(place));
+            .map_or(Ok(None), |placement| job.envelope.not_before(placement));
         Ok(Self {
             not_before: not_before.map_err(|why| {
                 Invalid::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
@@ -60,19 +60,19 @@ impl<Db: InboxDatabase> Place<Db> {
 
 pub(super) struct Arrival<Db: InboxDatabase> {
     pub(super) job: Job<Db>,
-    pub(super) place: Place<Db>,
+    pub(super) placement: Placement<Db>,
 }
 
 impl<Db: InboxDatabase> Arrival<Db> {
     pub(super) fn received(&self) -> NewMessage<'_> {
         NewMessage {
             message: WaitingMessage {
-                key: self.place.key(),
+                key: self.placement.key(),
                 source: &self.job.route.source,
                 envelope: &self.job.envelope,
             },
-            ordering_key: self.place.ordering_key.as_ref(),
-            not_before: self.place.not_before,
+            ordering_key: self.placement.ordering_key.as_ref(),
+            not_before: self.placement.not_before,
         }
     }
 }
@@ -84,10 +84,10 @@ impl<Db: InboxDatabase> Arrivals<Db> {
         Self(Vec::new())
     }
 
-    pub(super) fn push(&mut self, mut job: Job<Db>, place: Place<Db>) {
+    pub(super) fn push(&mut self, mut job: Job<Db>, placement: Placement<Db>) {
         // No handler runs here, so a redelivery need not be alone.
         job.group_limit = None;
-        self.0.push(Arrival { job, place });
+        self.0.push(Arrival { job, placement });
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -103,19 +103,19 @@ impl<Db: InboxDatabase> Arrivals<Db> {
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
         self.0.retain(|arrival| !arrival.job.is_revoked());
         let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
-        let (mut most, mut bytes) = (None, 0);
-        let joins = |Arrival { job, place }: &mut Arrival<Db>| {
+        let (mut limit, mut bytes) = (None, 0);
+        let joins = |Arrival { job, placement }: &mut Arrival<Db>| {
             let may_go =
                 job.check_due() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
             let fits = may_go
-                && ids.len() < *most.get_or_insert(job.group_limit.unwrap_or(MOST_PER_INSERT))
-                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MOST_BYTES_PER_INSERT);
+                && ids.len() < *limit.get_or_insert(job.group_limit.unwrap_or(MAX_INSERT_ROWS))
+                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MAX_INSERT_BYTES);
             if fits {
                 bytes += job.envelope.payload.len();
             } else {
                 held_up.extend(job.ordering_key);
             }
-            fits && ids.insert(place.id.clone())
+            fits && ids.insert(placement.id.clone())
         };
         self.0.extract_if(.., joins).collect()
     }

@@ -70,7 +70,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             id: consumer.and(MessageId::new(&message.message_id).ok()),
             lease: message.lease,
             // Either may be of the other mode, during a rolling update.
-            is_kept: message.age.is_some() || backlog.is_stored,
+            is_stored_mode: message.age.is_some() || backlog.is_stored,
             is_unidentified: is_unidentified && consumer.is_none(),
             is_done: false.into(),
             ordering_key: message.ordering_key,

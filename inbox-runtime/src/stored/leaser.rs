@@ -83,14 +83,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 self.try_round(&mut failures).await;
             }
         };
-        dispatcher.cx.cut_off.run_until_cancelled(serving).await;
+        dispatcher.cx.abort.run_until_cancelled(serving).await;
         self.deliverer.all_settled().await;
         let ending = async {
             while self.leases.write_at().is_some() || !self.unwritten.is_empty() {
                 self.try_round(&mut 0).await;
                 let pause = dispatcher
                     .cx
-                    .cut_off
+                    .abort
                     .run_until_cancelled(tokio::time::sleep(LOCK_TIMEOUT));
                 if self.unwritten.is_empty() || pause.await.is_none() {
                     break;
@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 return true;
             }
             tokio::select! {
-                () = backlog.news.notified() => {}
+                () = backlog.wake_leaser.notified() => {}
                 () = tokio::time::sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
                 () = async { stop.cancelled().await; deliverer.all_settled().await } => return false,
             }
@@ -133,7 +133,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     async fn try_round(&mut self, failures: &mut u32) {
-        let turn = self.dispatcher.cx.turn_to_write().await;
+        let turn = self.dispatcher.cx.write_permit().await;
         let round = self.round().await;
         drop(turn);
         let Err(error) = round else {
@@ -156,8 +156,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
 
     async fn round(&mut self) -> sqlx::Result<()> {
         self.leases.shed();
-        for (row, verdict) in self.leases.take_verdicts() {
-            self.note(&row, verdict);
+        for (row, disposition) in self.leases.take_dispositions() {
+            self.note(&row, disposition);
         }
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -197,17 +197,17 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    fn note(&mut self, row: &LeasedRow, verdict: Disposition) {
-        let write = match verdict {
+    fn note(&mut self, row: &LeasedRow, disposition: Disposition) {
+        let write = match disposition {
             Disposition::Nack { delay } => Some(Write::Release(delay)),
             _ if row.is_done.load(Relaxed) => None,
             // A dead letter has ended its lease already, and stays as it is.
-            _ if row.is_kept => Some(Write::MarkDone),
+            _ if row.is_stored_mode => Some(Write::MarkDone),
             _ => Some(Write::Remove),
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
         if let (Disposition::Ack, Some(consumer), Some(ordering_key)) =
-            (verdict, row.consumer.clone(), row.ordering_key.clone())
+            (disposition, row.consumer.clone(), row.ordering_key.clone())
         {
             let row = row.lease.row;
             self.turns
@@ -289,9 +289,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     async fn lease(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
-        let (dispatcher, most) = (&self.dispatcher, self.leases.wanted(lane));
+        let (dispatcher, limit) = (&self.dispatcher, self.leases.wanted(lane));
         let backlog = &dispatcher.backlog.lanes[lane];
-        if most == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
+        if limit == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
             return Ok(());
         }
         // The first poll after the resume finds the lane due again.
@@ -306,10 +306,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
             consumer: backlog.name(),
             worker: &self.name,
             duration: dispatcher.cx.settings.lease,
-            limit: most,
+            limit,
         };
         let leased = session.lease(&terms).await?;
-        if leased.len() == most {
+        if leased.len() == limit {
             backlog.is_due.raise();
         }
         for message in leased {

@@ -28,7 +28,7 @@ struct State {
     last_token: u64,
     /// One for each lane.
     windows: Vec<Window>,
-    verdicts: Vec<(Arc<LeasedRow>, Disposition)>,
+    dispositions: Vec<(Arc<LeasedRow>, Disposition)>,
     write_at: Option<Instant>,
 }
 
@@ -53,7 +53,7 @@ impl<Db: InboxDatabase> Leases<Db> {
     pub(super) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
         let lanes = dispatcher.backlog.lanes.iter();
         let windows = lanes
-            .map(|lane| Window::new(lane.appetite, dispatcher.prefetch.get()))
+            .map(|lane| Window::new(lane.capacity, dispatcher.prefetch.get()))
             .collect();
         Self {
             dispatcher,
@@ -117,12 +117,12 @@ impl<Db: InboxDatabase> Leases<Db> {
             .map(|(number, held)| (*number, held.lane, held.since))
             .collect();
         for (number, lane, since) in waiting {
-            if state.windows[lane].hoards(since.elapsed())
+            if state.windows[lane].is_hoarding(since.elapsed())
                 && let Some(held) = state.remove(&SettleToken::new(number))
             {
                 state.windows[lane].close();
                 state
-                    .verdicts
+                    .dispositions
                     .push((held.row, Disposition::Nack { delay: None }));
             }
         }
@@ -133,10 +133,10 @@ impl<Db: InboxDatabase> Leases<Db> {
         self.lock().write_at
     }
 
-    pub(super) fn take_verdicts(&self) -> Vec<(Arc<LeasedRow>, Disposition)> {
+    pub(super) fn take_dispositions(&self) -> Vec<(Arc<LeasedRow>, Disposition)> {
         let mut state = self.lock();
         state.write_at = None;
-        std::mem::take(&mut state.verdicts)
+        std::mem::take(&mut state.dispositions)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -148,30 +148,30 @@ impl<Db: InboxDatabase> Leases<Db> {
 impl<Db: InboxDatabase> Settle for Leases<Db> {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         let (mut state, now) = (self.lock(), Instant::now());
-        for (token, verdict) in &verdicts {
+        for (token, disposition) in &dispositions {
             let Some(Held { row, lane, .. }) = state.remove(token) else {
                 continue;
             };
             let before = state.write_at;
-            if *verdict != Disposition::Ack
+            if *disposition != Disposition::Ack
                 || !row.is_done.load(Relaxed)
                 || row.ordering_key.is_some()
             {
-                state.verdicts.push((row, *verdict));
+                state.dispositions.push((row, *disposition));
                 state.write_at.get_or_insert(now + GATHER);
             }
-            let is_hungry = state.windows[lane].wanted() > 0;
-            if is_hungry {
+            let wants_more = state.windows[lane].wanted() > 0;
+            if wants_more {
                 state.write_at = state.write_at.and(Some(now));
             }
-            if is_hungry || state.write_at != before {
-                self.dispatcher.backlog.news.notify_one();
+            if wants_more || state.write_at != before {
+                self.dispatcher.backlog.wake_leaser.notify_one();
             }
         }
-        verdicts.iter().map(|_| Ok(())).collect()
+        dispositions.iter().map(|_| Ok(())).collect()
     }
 
     fn is_revoked(&self, token: &SettleToken) -> bool {
@@ -182,7 +182,7 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
         });
         // What is void is never settled.
         if is_lost && state.remove(token).is_some() {
-            self.dispatcher.backlog.news.notify_one();
+            self.dispatcher.backlog.wake_leaser.notify_one();
         }
         is_lost
     }

@@ -12,7 +12,7 @@ use crate::db::{InboxDatabase, StoredRows};
 use crate::dispatch::Dispatcher;
 
 /// The shortest pause between two polls.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct Poller<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
@@ -63,9 +63,9 @@ impl<Db: InboxDatabase> Poller<Db> {
                     backoff::reconnect(failures)
                 }
             };
-            dispatcher.cx.sleep(SHORTEST_PAUSE).await;
+            dispatcher.cx.sleep(MIN_POLL_INTERVAL).await;
             tokio::select! {
-                _ = dispatcher.cx.sleep(pause.saturating_sub(SHORTEST_PAUSE)) => {}
+                _ = dispatcher.cx.sleep(pause.saturating_sub(MIN_POLL_INTERVAL)) => {}
                 () = dispatcher.backlog.scheduled.notified() => {}
             }
         }

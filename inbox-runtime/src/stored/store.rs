@@ -9,7 +9,7 @@ use std::time::Instant;
 use inbox_core::__private::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::arrivals::{Arrival, Arrivals, Place};
+use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, Session, StoredCopy, StoredKey};
 use crate::dispatch::Dispatcher;
@@ -28,37 +28,37 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
 ) {
     let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
     let settler = &mut Settler::new(&dispatcher);
-    let mut lines: Vec<_> = dispatcher
+    let mut queues: Vec<_> = dispatcher
         .backlog
         .lanes
         .iter()
         .map(|_| Arrivals::new())
         .collect();
     let mut arrived = None;
-    while let Some(turn) = dispatcher
+    while let Some(permit) = dispatcher
         .cx
-        .unless_stopped(dispatcher.cx.turn_to_write())
+        .unless_stopped(dispatcher.cx.write_permit())
         .await
     {
         while let Some(job) = arrived.take().or_else(|| arrivals.try_recv().ok()) {
-            enqueue(settler, &mut lines, job).await;
+            enqueue(settler, &mut queues, job).await;
         }
         // Consumers take turns, so that one whose lock is held elsewhere does not starve the others.
         let mut may_have_more = false;
-        for line in &mut lines {
-            let mut batch = line.next_batch();
+        for queue in &mut queues {
+            let mut batch = queue.next_batch();
             if !batch.is_empty() {
                 store(settler, &mut batch).await;
-                line.put_back(batch);
-                may_have_more |= !line.is_empty();
+                queue.put_back(batch);
+                may_have_more |= !queue.is_empty();
             }
         }
-        drop(turn);
+        drop(permit);
         if settler.conn.time_left().is_zero() {
             settler.release().await;
         }
         if !may_have_more {
-            let next_try = lines.iter().filter_map(Arrivals::next_try).min();
+            let next_try = queues.iter().filter_map(Arrivals::next_try).min();
             arrived = dispatcher
                 .cx
                 .unless_stopped(next(settler, &mut arrivals, next_try))
@@ -67,7 +67,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
         }
     }
     arrivals.close();
-    for job in lines
+    for job in queues
         .into_iter()
         .flat_map(Arrivals::into_jobs)
         .chain(arrived)
@@ -100,11 +100,11 @@ async fn next<Db: InboxDatabase>(
 /// Puts a job in line, or makes a dead letter of it.
 async fn enqueue<Db: InboxDatabase>(
     settler: &mut Settler<'_, Db>,
-    lines: &mut [Arrivals<Db>],
+    queues: &mut [Arrivals<Db>],
     mut job: Job<Db>,
 ) {
-    match Place::of(&job) {
-        Ok(place) => lines[place.subscriber.lane].push(job, place),
+    match Placement::of(&job) {
+        Ok(placement) => queues[placement.subscriber.lane].push(job, placement),
         Err(why) if job.admit() => {
             settler.settle_invalid(Taken::unowned(job), why).await;
             settler.flush().await;
@@ -116,21 +116,21 @@ async fn enqueue<Db: InboxDatabase>(
 /// Stores a batch, and acks and removes what is finished. A batch that fails comes again in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
-    let answers = transact(&mut settler.conn, batch).await;
+    let results = transact(&mut settler.conn, batch).await;
     for (position, arrival) in batch.iter_mut().enumerate() {
-        let outcome = match answers.as_ref().map(|answers| answers[position]) {
+        let outcome = match results.as_ref().map(|results| results[position]) {
             Ok(None) => {
                 dispatcher
                     .cx
                     .hook
-                    .reach(FailPoint::AfterStore, arrival.place.id.as_str());
-                if arrival.place.not_before.is_some() {
+                    .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
+                if arrival.placement.not_before.is_some() {
                     dispatcher.backlog.scheduled.notify_one();
                 }
                 Ok(Finished::Stored)
             }
             Ok(Some(known)) if known.has_other_payload => {
-                let key = arrival.place.key();
+                let key = arrival.placement.key();
                 dead_letter_other_payload(&mut settler.conn, &arrival.job.message(), key, known)
                     .await
             }
@@ -139,11 +139,13 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
             Err(retry) => Err(*retry),
         };
         arrival.job.inform_breaker(outcome);
-        arrival.job.record(Some(&arrival.place.id), outcome);
+        arrival.job.record(Some(&arrival.placement.id), outcome);
     }
     // Also for duplicates: they may be our own, of a COMMIT that got no answer.
-    if answers.is_ok() {
-        dispatcher.backlog.note_due(batch[0].place.key().consumer);
+    if results.is_ok() {
+        dispatcher
+            .backlog
+            .note_due(batch[0].placement.key().consumer);
     }
     let finished = batch.extract_if(.., |arrival| arrival.job.status == Status::Finished);
     let finished = Vec::from_iter(finished.map(|arrival| Taken::unowned(arrival.job)));
@@ -159,7 +161,7 @@ async fn transact<Db: InboxDatabase>(
     let mut session = conn.session().await?;
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
     let error = match limited(limit, STORING, insert(cx, &mut session, batch)).await {
-        Ok(answers) => return conn.commit(session).await.and(Ok(answers)),
+        Ok(results) => return conn.commit(session).await.and(Ok(results)),
         Err(error) => error,
     };
     let met_a_copy = error
@@ -183,7 +185,7 @@ async fn insert<Db: InboxDatabase>(
     session: &mut Session<Db>,
     batch: &[Arrival<Db>],
 ) -> sqlx::Result<Vec<Option<StoredCopy>>> {
-    let consumer = batch[0].place.key().consumer;
+    let consumer = batch[0].placement.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
     let keys: Vec<_> = received
         .iter()
@@ -195,16 +197,16 @@ async fn insert<Db: InboxDatabase>(
     if !keys.is_empty() || cx.settings.ack_after_flush {
         rows.lock_order(consumer).await?;
     }
-    let answers = rows.store(&received).await?;
+    let results = rows.store(&received).await?;
     if !keys.is_empty() {
         rows.advance(consumer, &keys).await?;
     }
-    if cx.settings.listen_notify && answers.contains(&None) {
+    if cx.settings.listen_notify && results.contains(&None) {
         Db::notify(rows, consumer).await?;
     }
     for arrival in batch {
         cx.hook
-            .reach(FailPoint::BeforeStore, arrival.place.id.as_str());
+            .reach(FailPoint::BeforeStore, arrival.placement.id.as_str());
     }
-    Ok(answers)
+    Ok(results)
 }

@@ -7,26 +7,26 @@ use std::time::Duration;
 const FAST: Duration = Duration::from_millis(250);
 
 pub(super) struct Window {
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
     size: usize,
     held: usize,
 }
 
 impl Window {
-    pub(super) fn new(least: usize, most: usize) -> Self {
-        let least = least.min(most);
+    pub(super) fn new(min: usize, max: usize) -> Self {
+        let min = min.min(max);
         Self {
-            least,
-            most,
-            size: least,
+            min,
+            max,
+            size: min,
             held: 0,
         }
     }
 
     /// How many to lease now. None until half is used up or a worker runs dry, because a lease of many is cheaper.
     pub(super) const fn wanted(&self) -> usize {
-        if self.held < self.least || self.held <= self.size / 2 {
+        if self.held < self.min || self.held <= self.size / 2 {
             self.size - self.held
         } else {
             0
@@ -34,8 +34,8 @@ impl Window {
     }
 
     /// Whether a message that has waited so long for a worker should be left to other processes.
-    pub(super) fn hoards(&self, waited: Duration) -> bool {
-        self.held > self.least && waited >= FAST * 4
+    pub(super) fn is_hoarding(&self, waited: Duration) -> bool {
+        self.held > self.min && waited >= FAST * 4
     }
 
     pub(super) const fn enter(&mut self) {
@@ -44,7 +44,7 @@ impl Window {
 
     /// Its messages have turned slow.
     pub(super) const fn close(&mut self) {
-        self.size = self.least;
+        self.size = self.min;
     }
 
     pub(super) fn leave(&mut self, took: Duration) {
@@ -53,7 +53,7 @@ impl Window {
         self.size = self
             .size
             .saturating_add_signed(step)
-            .clamp(self.least, self.most);
+            .clamp(self.min, self.max);
     }
 }
 

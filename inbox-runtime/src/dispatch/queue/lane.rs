@@ -74,12 +74,12 @@ impl<T: Ordered> Lane<T> {
         self.len
     }
 
-    pub(super) fn has_for_anybody(&self) -> bool {
+    pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
     pub(super) fn has_for(&self, worker: usize) -> bool {
-        self.has_for_anybody() || !self.owned[worker].is_empty()
+        self.has_ready() || !self.owned[worker].is_empty()
     }
 
     /// Everything that waits, whoever owns its key.

@@ -18,9 +18,9 @@ pub(crate) use self::lane::{Ordered, OrderingKey};
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
     /// Wakes the worker that began to wait last, so that the others stay idle and can release their connections.
-    news: Notify,
+    work_available: Notify,
     /// Wakes those that wait for more of their lane, when it has no room for the worker that `news` wakes.
-    more: Notify,
+    more_available: Notify,
 }
 
 struct State<T> {
@@ -49,8 +49,8 @@ impl<T: Ordered> Queue<T> {
                 serves: vec![None; workers],
                 turn: 0,
             }),
-            news: Notify::new(),
-            more: Notify::new(),
+            work_available: Notify::new(),
+            more_available: Notify::new(),
         })
     }
 
@@ -65,9 +65,9 @@ impl<T: Ordered> Queue<T> {
         let has_room = state.has_room(lane);
         drop(state);
         if !has_room {
-            self.more.notify_waiters();
+            self.more_available.notify_waiters();
         }
-        self.news.notify_last();
+        self.work_available.notify_last();
     }
 
     /// Returns an item to the front. To keep the order of several, put the last one back first.
@@ -77,7 +77,7 @@ impl<T: Ordered> Queue<T> {
         if let Some(mut ownership) = taken.ownership {
             ownership.then = End::Front;
         }
-        self.news.notify_last();
+        self.work_available.notify_last();
     }
 
     /// The next item that this worker may have, if one waits. The worker is done with its last one.
@@ -103,7 +103,7 @@ impl<T: Ordered> Queue<T> {
         drop(state);
         if has_more {
             // Notifications do not add up, so each worker wakes the next.
-            self.news.notify_last();
+            self.work_available.notify_last();
         }
         let item = item?;
         let ownership = item.ordering_key().map(|key| Ownership {
@@ -121,22 +121,22 @@ impl<T: Ordered> Queue<T> {
             if let Some(taken) = self.try_take(worker) {
                 return taken;
             }
-            self.news.notified().await;
+            self.work_available.notified().await;
         }
     }
 
     /// Waits for one more item of the worker's lane; `None` as soon as another lane needs a worker.
     pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         loop {
-            let more = self.more.notified();
+            let more_available = self.more_available.notified();
             let is_needed = self.lock().needs_worker();
             let taken = self.try_take_more(worker);
             if taken.is_some() || is_needed {
                 return taken;
             }
             tokio::select! {
-                () = self.news.notified() => {}
-                () = more => {}
+                () = self.work_available.notified() => {}
+                () = more_available => {}
             }
         }
     }
@@ -153,7 +153,7 @@ impl<T: Ordered> Queue<T> {
             if !drained.is_empty() {
                 return drained;
             }
-            self.news.notified().await;
+            self.work_available.notified().await;
         }
     }
 
@@ -189,8 +189,7 @@ impl<T: Ordered> State<T> {
     }
 
     fn needs_worker(&self) -> bool {
-        self.with_room()
-            .any(|lane| self.lanes[lane].has_for_anybody())
+        self.with_room().any(|lane| self.lanes[lane].has_ready())
     }
 
     fn with_room(&self) -> impl Iterator<Item = usize> {
@@ -252,7 +251,7 @@ impl<T: Ordered> Drop for Ownership<T> {
     fn drop(&mut self) {
         let is_ready = self.queue.lock().lanes[self.lane].release(self.key, self.then);
         if is_ready {
-            self.queue.news.notify_last();
+            self.queue.work_available.notify_last();
         }
     }
 }
@@ -290,10 +289,17 @@ mod tests {
         let queue = Queue::new(2, [1]);
         queue.push("a");
         let _first = queue.try_take(0);
-        let (mut more, mut idle) = (Box::pin(queue.take_more(0)), Box::pin(queue.take(1)));
-        assert!(more.as_mut().now_or_never().is_none() && idle.as_mut().now_or_never().is_none());
+        let (mut more_available, mut idle) =
+            (Box::pin(queue.take_more(0)), Box::pin(queue.take(1)));
+        assert!(
+            more_available.as_mut().now_or_never().is_none()
+                && idle.as_mut().now_or_never().is_none()
+        );
         queue.push("b");
-        assert_eq!(more.now_or_never().flatten().as_deref(), Some(&"b"));
+        assert_eq!(
+            more_available.now_or_never().flatten().as_deref(),
+            Some(&"b")
+        );
     }
 
     #[test]

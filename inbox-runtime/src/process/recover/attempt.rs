@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::dead_letter;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
-use crate::observe::{Event, TOO_LONG};
-use crate::process::attempts::Spent;
+use crate::observe::{ALERT_AFTER, Event};
+use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
@@ -24,7 +24,7 @@ pub(super) async fn count<Db: InboxDatabase>(
 ) -> Outcome {
     let (key, message) = (handler.key(member.id), &mut member.message);
     let mut session = conn.open_transaction().await?;
-    if let Some(row) = message.kept_row() {
+    if let Some(row) = message.stored_row() {
         guarded(session.messages().hold(row.lease)).await?;
     }
     let recording = session.record_failure(key, failure, message.history.has_open_start);
@@ -46,7 +46,7 @@ pub(super) async fn count<Db: InboxDatabase>(
         "the handler failed"
     );
     // With little traffic, the alert for ten failures in a row never fires.
-    if since_first >= TOO_LONG && retry_after.is_none() && handler.counters.alarm.take_turn() {
+    if since_first >= ALERT_AFTER && retry_after.is_none() && handler.counters.alarm.try_acquire() {
         tracing::error!(
             consumer = %handler.consumer,
             message_id = %member.id,
@@ -58,13 +58,13 @@ pub(super) async fn count<Db: InboxDatabase>(
 
     let backoff = handler.retry.after_failure(attempts);
     let delay = backoff.max(retry_after.unwrap_or_default());
-    let spent = Spent {
+    let failed = FailedAttempt {
         attempts,
         since_first,
         delay,
-        may_pass: !is_permanent,
+        is_retryable: !is_permanent,
     };
-    if handler.attempts.are_used_up(spent) {
+    if handler.attempts.are_exhausted(failed) {
         let reason = DeadLetterReason::AttemptsExhausted;
         return dead_letter::failed(conn, handler, member, reason, failure).await;
     }

@@ -276,7 +276,7 @@ async fn write<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
     existing: ExistingEntry,
 ) -> Result<(), Retry> {
-    if let Some(row) = message.kept_row() {
+    if let Some(row) = message.stored_row() {
         let ending = ending(message, letter.reason);
         guarded(session.messages().end(&[row.lease], ending)).await?;
     }
@@ -305,7 +305,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
         failure = letter.text.as_str(),
         attempts = letter.attempts,
         blocks_ordering_key = message
-            .kept_row()
+            .stored_row()
             .map(|_| ending(message, letter.reason) == FinalStatus::Stopped),
         "kept as a dead letter"
     );

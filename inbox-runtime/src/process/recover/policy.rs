@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::__private::ErrorClass;
 use inbox_core::HandlerError;
 
-use crate::backoff::LASTING;
+use crate::backoff::LASTING_TRIES;
 use crate::process::failure::FailureKind;
 use crate::process::outcome::Fault;
 
@@ -53,7 +53,7 @@ pub(super) fn decide(facts: Facts) -> Action {
             Action::Postpone(fault)
         }
     };
-    let is_new = facts.uncounted_try < LASTING;
+    let is_new = facts.uncounted_try < LASTING_TRIES;
     let retry_after = match facts.kind {
         FailureKind::Handler(delay) => delay.map(|delay| delay.min(HandlerError::MAX_DELAY)),
         _ => None,
@@ -94,7 +94,7 @@ mod tests {
         let fail_request = |retry_after| Action::FailRequest { retry_after };
         let fail_probe = |retry_after| Action::FailProbe { retry_after };
         let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_request: false, is_probe: false };
-        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: LASTING, ..first(kind, cause) };
+        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: LASTING_TRIES, ..first(kind, cause) };
         let request = |kind, cause| Facts { is_request: true, ..first(kind, cause) };
         let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
         let table = [

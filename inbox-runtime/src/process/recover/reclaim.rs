@@ -19,8 +19,8 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Retry> {
     let won = try_claim(conn, handler.key(member.id), member.message.envelope).await?;
     // A copy was processed meanwhile: the next pass skips this one as a duplicate.
-    let (session, answer) = won.ok_or(Retry::ALONE)?;
-    member.note_claim(answer);
+    let (session, result) = won.ok_or(Retry::ALONE)?;
+    member.note_claim(result);
     Ok(session)
 }
 
@@ -31,8 +31,8 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     envelope: &Envelope,
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = [Claim::new(key, envelope)];
-    let (session, mut answers) = conn.begin(&conn.cx.begin, &claims).await?;
-    if let Some(won @ ClaimOutcome::Won { .. }) = answers.pop() {
+    let (session, mut results) = conn.begin(&conn.cx.begin, &claims).await?;
+    if let Some(won @ ClaimOutcome::Won { .. }) = results.pop() {
         return Ok(Some((session, won)));
     }
     conn.roll_back(session).await;

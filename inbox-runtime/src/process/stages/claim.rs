@@ -102,7 +102,7 @@ async fn hold_leases<Db: InboxDatabase>(
     if group.handler.spec.isolation == Isolation::ReadCommitted {
         return Ok(());
     }
-    let leases: Vec<_> = group.kept_rows().map(|row| row.lease).collect();
+    let leases: Vec<_> = group.stored_rows().map(|row| row.lease).collect();
     for lease in leases {
         Box::pin(guarded(session.messages().hold(lease))).await?;
     }
@@ -140,7 +140,7 @@ async fn insert_claims<Db: InboxDatabase>(
     start: Start,
 ) -> Result<Session<Db>, Retry> {
     let claimed = match conn.claimed_ahead.take() {
-        Some((session, answers)) => conn.check_claims(session, answers).await,
+        Some((session, results)) => conn.check_claims(session, results).await,
         None => {
             // A client hears at once that a copy is in work. The lock of a single writer says nothing of copies.
             let is_awaited = group.members[0].message.is_request && Db::MAX_CONCURRENCY != Some(1);
@@ -154,14 +154,14 @@ async fn insert_claims<Db: InboxDatabase>(
         }
     };
     // Each alone: in halves, the others would wait again and again for the one whose copy is in work elsewhere.
-    let (session, answers) = claimed.map_err(|retry| {
+    let (session, results) = claimed.map_err(|retry| {
         if group.is_single() {
             retry
         } else {
             Retry::ALONE
         }
     })?;
-    group.note_claims(answers);
+    group.note_claims(results);
     Ok(session)
 }
 

@@ -28,7 +28,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     let may_defer =
         conn.may_defer_flush() && next.as_ref().is_some_and(|next| next.may_defer_flush);
     let is_durable = has_published || !may_defer;
-    let answered = {
+    let committed = {
         let (request, claims) = (
             fence.request(is_durable),
             next.as_ref().map(NextGroup::as_claims),
@@ -37,8 +37,8 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         let limit = conn.cx.settings.commit_timeout + conn.claim_time(claims.as_ref());
         tokio::time::timeout(limit, session.fence_and_commit(&request, claims.as_ref())).await
     };
-    match answered.unwrap_or_else(|_| (unanswered(&session), None)) {
-        (CommitOutcome::Committed, next_answers) => {
+    match committed.unwrap_or_else(|_| (outcome_of_timeout(&session), None)) {
+        (CommitOutcome::Committed, next_claims) => {
             group.reach(conn.cx, FailPoint::AfterCommit);
             done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
             if has_published {
@@ -49,15 +49,15 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
             } else {
                 conn.note_unflushed();
             }
-            conn.keep_with(session, next_answers);
+            conn.keep_with(session, next_claims);
             Ok(Finished::Processed)
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
         (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
-        (answer, _) => {
-            let failure = fence.failure::<Db>(&answer);
+        (outcome, _) => {
+            let failure = fence.failure::<Db>(&outcome);
             // After any other answer, what is open on the session is not ours: it is closed.
-            if matches!(answer, CommitOutcome::Refused(_)) && !failure.spoils_session() {
+            if matches!(outcome, CommitOutcome::Refused(_)) && !failure.spoils_session() {
                 conn.roll_back(session).await;
             }
             Err(Abort::Failed(failure))
@@ -65,7 +65,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     }
 }
 
-fn unanswered<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome {
+fn outcome_of_timeout<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome {
     if session.may_have_committed() {
         CommitOutcome::Unknown(timed_out("COMMIT"))
     } else {

@@ -52,7 +52,7 @@ pub(in crate::process) fn done_rows<'g, Db: InboxDatabase>(
     group: &'g Group<'_, Db>,
 ) -> impl Iterator<Item = &'g LeasedRow> {
     let marks = group.handler.spec.isolation != Isolation::Serializable;
-    group.kept_rows().filter(move |_| marks)
+    group.stored_rows().filter(move |_| marks)
 }
 
 impl<'a> Fence<'a> {
@@ -85,12 +85,15 @@ impl<'a> Fence<'a> {
     }
 
     /// Explains an answer by which nothing of ours was committed.
-    pub(in crate::process) fn failure<Db: InboxDatabase>(&self, answer: &CommitOutcome) -> Failure {
+    pub(in crate::process) fn failure<Db: InboxDatabase>(
+        &self,
+        outcome: &CommitOutcome,
+    ) -> Failure {
         let caused_by = |what: &str, error: &sqlx::Error| Failure {
             cause: Some(Db::classify(error)),
             ..Failure::of_handler(format!("{what}: {}", FailureText::of_error(error).as_str()))
         };
-        match answer {
+        match outcome {
             CommitOutcome::Aborted => Failure::bug(format!(
                 "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
                  return the error, or run what may fail in `tx.savepoint()`",

@@ -41,8 +41,8 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
         conn.cx
             .hook
             .reach(FailPoint::AfterHandler, member.id.as_str());
-        called.and_then(|answer| {
-            response::note(&mut member.message, answer).map_err(Unhandled::Failed)
+        called.and_then(|result| {
+            response::note(&mut member.message, result).map_err(Unhandled::Failed)
         })
     } else if group.handler.spec.batch.is_some() && !group.is_single() {
         call_with_all(conn.cx, group, &mut session).await
@@ -59,7 +59,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             ));
         }
         // It may be in the middle of a statement.
-        Err(Unhandled::TimedOut | Unhandled::CutOff) => session.close().await,
+        Err(Unhandled::TimedOut | Unhandled::Aborted) => session.close().await,
         // Rolled back first, so that its locks are free when the message comes again.
         Err(Unhandled::Failed(ref failure)) if failure.spoils_session() => {
             let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
@@ -83,14 +83,14 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             Retry::Requeue.into()
         }
         Err(Unhandled::TimedOut) => Abort::Failed(Failure::too_slow(spec)),
-        Err(Unhandled::CutOff) => {
+        Err(Unhandled::Aborted) => {
             tracing::warn!(
                 handler = spec.name,
                 "the handler was cut off by the shutdown and is rolled back"
             );
-            conn.cut_off += 1;
+            conn.aborted += 1;
             Abort::Retry(if group.is_single() {
-                Retry::CutOff
+                Retry::Aborted
             } else {
                 Retry::Requeue
             })
@@ -163,8 +163,8 @@ async fn call_with_each<Db: InboxDatabase>(
 async fn savepoint(
     statement: impl Future<Output = Result<(), sqlx::Error>>,
 ) -> Result<(), Unhandled> {
-    let answer = limited(STATEMENT_LIMIT, "a savepoint", statement).await;
-    answer.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
+    let result = limited(STATEMENT_LIMIT, "a savepoint", statement).await;
+    result.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
 }
 
 /// One call.

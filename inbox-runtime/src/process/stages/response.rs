@@ -15,21 +15,21 @@ use crate::process::report::statement;
 const NO_CONTENT: u16 = 204;
 
 /// Keeps what the handler returned for the commit.
-pub(super) fn note(message: &mut Message<'_>, answer: Option<Response>) -> Result<(), Failure> {
+pub(super) fn note(message: &mut Message<'_>, result: Option<Response>) -> Result<(), Failure> {
     if !message.is_request {
         return Ok(());
     }
-    let answer = answer.unwrap_or_else(|| Response::new(NO_CONTENT));
-    if let Some(problem) = answer.problem() {
+    let result = result.unwrap_or_else(|| Response::new(NO_CONTENT));
+    if let Some(problem) = result.problem() {
         return Err(Failure::bug(problem));
     }
-    message.history.reply = Some(Box::new(Reply::Response(answer)));
+    message.history.reply = Some(Box::new(Reply::Response(result)));
     Ok(())
 }
 
 pub(super) fn noted<'g, Db: InboxDatabase>(group: &'g Group<'_, Db>) -> Option<&'g Response> {
     match group.members[0].message.history.reply.as_deref()? {
-        Reply::Response(answer) => Some(answer),
+        Reply::Response(result) => Some(result),
         _ => None,
     }
 }
@@ -41,18 +41,18 @@ pub(super) async fn recall<Db: InboxDatabase>(
 ) -> Result<(), Retry> {
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
-    let answer = statement(
+    let result = statement(
         "reading the answer",
         session.response(handler.key(member.id)),
     )
     .await?;
     conn.keep(session);
-    let Some(answer) = answer else {
+    let Some(result) = result else {
         tracing::error!(
             "the claim has no answer: another source made it, or its handler committed by itself"
         );
         return Err(member.message.refuse(Reply::Failed));
     };
-    member.message.history.reply = Some(Box::new(Reply::Response(answer)));
+    member.message.history.reply = Some(Box::new(Reply::Response(result)));
     Ok(())
 }

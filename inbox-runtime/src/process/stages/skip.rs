@@ -32,8 +32,8 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
         let limit = STATEMENT_LIMIT + conn.claim_time(claims.as_ref());
         limited(limit, READING, session.skip(&keys, claims.as_ref())).await
     };
-    let (existing, answers) = skipped.map_err(|error| infrastructure(READING, &error))?;
-    conn.keep_with(session, answers);
+    let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
+    conn.keep_with(session, results);
     // The original may not be durable yet. A message that is not fresh may go on to another session, so it cannot wait.
     conn.note_unflushed();
     if !group.is_fresh && !conn.flush().await {

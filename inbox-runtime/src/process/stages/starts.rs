@@ -11,7 +11,7 @@ use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{infrastructure, statement};
 
 /// After so many the next pass takes the open start as its own.
-const TRIES_TO_END: usize = 3;
+const MAX_END_TRIES: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
@@ -92,7 +92,7 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
         return;
     }
     // This waits out an outage. The delivery may not survive that, and then nobody else knows of the start.
-    for _ in 0..TRIES_TO_END {
+    for _ in 0..MAX_END_TRIES {
         let Ok(mut session) = conn.session_despite_shutdown().await else {
             return;
         };

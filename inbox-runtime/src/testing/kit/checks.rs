@@ -52,7 +52,7 @@ pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
 }
 
 /// What an undisturbed message does.
-struct Usual {
+struct Baseline {
     change: i64,
     points: Vec<FailPoint>,
 }
@@ -80,18 +80,18 @@ where
 
     /// A message that comes again does nothing.
     pub async fn duplicate(&mut self) {
-        let (process, usual) = self.begin().await;
+        let (process, baseline) = self.begin().await;
         let trial = self.trial(&process).await;
         trial.send(&process.broker);
         process.work().await;
         trial.send(&process.broker);
-        self.expect(&process, &trial, &usual, "that came twice")
+        self.expect(&process, &trial, &baseline, "that came twice")
             .await;
     }
 
     /// A copy that reaches a second process, while the first is in its transaction, does nothing.
     pub async fn two_copies_at_once(&mut self) {
-        let (first, usual) = self.begin().await;
+        let (first, baseline) = self.begin().await;
         let second = self.process().await;
         let trial = self.trial(&first).await;
         let (broker, source, copy) = (
@@ -101,7 +101,7 @@ where
         );
         let is_in_transaction =
             |point: &FailPoint| matches!(point, FailPoint::AfterClaim | FailPoint::BeforeStore);
-        let points = usual.points.iter().position(is_in_transaction);
+        let points = baseline.points.iter().position(is_in_transaction);
         first.tripwire.arm(points.unwrap_or_default(), move || {
             broker.publish(&source, copy);
             std::thread::sleep(OVERLAP);
@@ -109,23 +109,28 @@ where
         trial.send(&first.broker);
         first.work().await;
         second.work().await;
-        self.expect(&first, &trial, &usual, "that reached two processes at once")
-            .await;
+        self.expect(
+            &first,
+            &trial,
+            &baseline,
+            "that reached two processes at once",
+        )
+        .await;
     }
 
     /// The process crashes at each [`FailPoint`] that the message takes, and the next one finishes the work.
     ///
     /// This finds what a handler writes past its transaction, through a pool or to another service.
     pub async fn crash_at_each_fail_point(&mut self) {
-        let (mut process, usual) = self.begin().await;
-        for (passed, point) in usual.points.iter().enumerate() {
+        let (mut process, baseline) = self.begin().await;
+        for (passed, point) in baseline.points.iter().enumerate() {
             let trial = self.trial(&process).await;
             process.tripwire.arm(passed, process.crash());
             trial.send(&process.broker);
             process.work().await;
             process = process.restart(&self.inbox.setup).await;
             let what = format!("whose process crashed at `FailPoint::{point:?}`");
-            self.expect(&process, &trial, &usual, &what).await;
+            self.expect(&process, &trial, &baseline, &what).await;
         }
     }
 
@@ -133,7 +138,7 @@ where
     ///
     /// Statements in a savepoint do not fail, nor those that run on the connection itself (`&mut **tx`).
     pub async fn swallowed_errors(&mut self) {
-        let (process, usual) = self.begin().await;
+        let (process, baseline) = self.begin().await;
         let calls = |points: &[FailPoint]| {
             points
                 .iter()
@@ -154,12 +159,12 @@ where
                 return;
             };
             assert!(
-                calls(&process.tripwire.take_points()) > calls(&usual.points),
+                calls(&process.tripwire.take_points()) > calls(&baseline.points),
                 "a handler returned Ok although this had failed: {statement}\n\
                  help: return the error with `?`, or run what may fail in `tx.savepoint()`"
             );
             let what = format!("that failed once at `{statement}`");
-            self.expect(&process, &trial, &usual, &what).await;
+            self.expect(&process, &trial, &baseline, &what).await;
         }
     }
 
@@ -167,7 +172,7 @@ where
         Process::start(&self.inbox.setup, MemoryBroker::new()).await
     }
 
-    async fn begin(&mut self) -> (Process<Db>, Usual) {
+    async fn begin(&mut self) -> (Process<Db>, Baseline) {
         let process = self.process().await;
         let trial = self.trial(&process).await;
         trial.send(&process.broker);
@@ -180,7 +185,7 @@ where
             trial.effect_before
         );
         let points = process.tripwire.take_points();
-        (process, Usual { change, points })
+        (process, Baseline { change, points })
     }
 
     async fn trial(&mut self, process: &Process<Db>) -> Trial {
@@ -203,14 +208,20 @@ where
         or_panic((self.effect)().await) - trial.effect_before
     }
 
-    async fn expect(&mut self, process: &Process<Db>, trial: &Trial, usual: &Usual, what: &str) {
+    async fn expect(
+        &mut self,
+        process: &Process<Db>,
+        trial: &Trial,
+        baseline: &Baseline,
+        what: &str,
+    ) {
         finish(process, trial, what).await;
         let change = self.change(trial).await;
         assert!(
-            change == usual.change,
+            change == baseline.change,
             "a message {what} changed the effect by {change}, and an undisturbed one by {}\n\
              help: only what goes through `tx` happens once; publish with `tx.publish`, and call services in `Steps`",
-            usual.change
+            baseline.change
         );
     }
 }

@@ -40,13 +40,13 @@ pub(super) struct Process<Db: InboxDatabase> {
     routes: Vec<Route<Db>>,
     /// The test's own, for looking at the tables.
     pool: Pool<Db>,
-    life: Life,
+    thread: ThreadGuard,
 }
 
 /// Ends its thread when it is dropped.
-struct Life(CancellationToken, Option<JoinHandle<()>>);
+struct ThreadGuard(CancellationToken, Option<JoinHandle<()>>);
 
-impl Drop for Life {
+impl Drop for ThreadGuard {
     fn drop(&mut self) {
         self.0.cancel();
         drop(self.1.take().map(JoinHandle::join));
@@ -81,7 +81,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let running = end.clone().run_until_cancelled_owned(running.boxed());
         let log = tracing::dispatcher::get_default(Dispatch::clone);
         let thread = thread::spawn(move || _ = with_default(&log, || runtime().block_on(running)));
-        let life = Life(end, Some(thread));
+        let thread = ThreadGuard(end, Some(thread));
         let (dispatcher, routes) = or_panic(or_panic(start.await));
         Self {
             cx: Arc::clone(&dispatcher.cx),
@@ -91,13 +91,13 @@ impl<Db: InboxDatabase> Process<Db> {
             fault,
             routes,
             pool: setup.pool.clone(),
-            life,
+            thread,
         }
     }
 
     /// What makes it crash, from its own thread: the task gets no further, and all others are dropped.
     pub(super) fn crash(&self) -> impl FnOnce() + Send + use<Db> {
-        let end = self.life.0.clone();
+        let end = self.thread.0.clone();
         move || {
             end.cancel();
             // The dead write no log.
@@ -148,7 +148,7 @@ impl<Db: InboxDatabase> Process<Db> {
     pub(super) async fn work(&self) -> Option<Duration> {
         let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
-        while !self.life.0.is_cancelled() {
+        while !self.thread.0.is_cancelled() {
             // The broker first: a message leaves it only when the database has it.
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
             let found = or_panic(self.rows(conn).unfinished().await);
