@@ -13,11 +13,11 @@
 //! 11. [Databases](databases): tables, durability, poolers, what differs between them.
 //! 12. [Running in production](production): start, shutdown, logs, monitoring, all settings.
 //! 13. [When messages are stuck](operating): the CLI, the dashboard and `Admin`.
-//! 14. [Metrics and traces](watching): names, alerts, a dashboard for Grafana, OpenTelemetry.
+//! 14. [Metrics and traces](monitoring): names, alerts, a dashboard for Grafana, OpenTelemetry.
 //! 15. [Webhooks and idempotent endpoints](webhooks): HTTP requests as messages.
 //! 16. [Outbox](outbox): publishing in the transaction, the relay, order.
-//! 17. [Calls to outside services](outside_calls): steps whose answers are remembered.
-//! 18. [Moving in](moving_in): from another library or a queue of your own, while messages flow.
+//! 17. [Calls to outside services](external_calls): steps whose answers are remembered.
+//! 18. [Moving in](migrating): from another library or a queue of your own, while messages flow.
 //!
 //! The [glossary] explains the words.
 
@@ -45,50 +45,62 @@ pub mod handlers {}
 #[doc = include_str!("../docs/guide/03-testing.md")]
 pub mod testing {}
 
-#[doc = include_str!("../docs/guide/04-sources.md")]
+#[doc = include_str!("../docs/guide/sources.md")]
 pub mod sources {}
 
-#[doc = include_str!("../docs/guide/05-producers.md")]
+#[doc = include_str!("../docs/guide/producers.md")]
 pub mod producers {}
 
-#[doc = include_str!("../docs/guide/06-failures.md")]
+#[doc = include_str!("../docs/guide/failures.md")]
 pub mod failures {}
 
-#[doc = include_str!("../docs/guide/07-choosing.md")]
+#[doc = include_str!("../docs/guide/choosing.md")]
 pub mod choosing {}
 
-#[doc = include_str!("../docs/guide/08-throughput.md")]
+#[doc = include_str!("../docs/guide/throughput.md")]
 pub mod throughput {}
 
-#[doc = include_str!("../docs/guide/09-stored-mode.md")]
+#[doc = include_str!("../docs/guide/stored-mode.md")]
 pub mod stored_mode {}
 
-#[doc = include_str!("../docs/guide/10-retention.md")]
+#[doc = include_str!("../docs/guide/retention.md")]
 pub mod retention {}
 
-#[doc = include_str!("../docs/guide/11-databases.md")]
+#[doc = include_str!("../docs/guide/databases.md")]
 pub mod databases {}
 
-#[doc = include_str!("../docs/guide/12-production.md")]
+#[doc = include_str!("../docs/guide/production.md")]
 pub mod production {}
 
-#[doc = include_str!("../docs/guide/13-operating.md")]
+#[doc = include_str!("../docs/guide/operating.md")]
 pub mod operating {}
 
-#[doc = include_str!("../docs/guide/14-watching.md")]
-pub mod watching {}
+#[doc = include_str!("../docs/guide/monitoring.md")]
+pub mod monitoring {}
 
-#[doc = include_str!("../docs/guide/15-webhooks.md")]
+#[doc = include_str!("../docs/guide/webhooks.md")]
 pub mod webhooks {}
 
-#[doc = include_str!("../docs/guide/16-outbox.md")]
+#[doc = include_str!("../docs/guide/outbox.md")]
 pub mod outbox {}
 
-#[doc = include_str!("../docs/guide/17-outside-calls.md")]
-pub mod outside_calls {}
+#[doc = include_str!("../docs/guide/external-calls.md")]
+pub mod external_calls {}
 
-#[doc = include_str!("../docs/guide/18-moving-in.md")]
-pub mod moving_in {}
+#[doc = include_str!("../docs/guide/migrating.md")]
+pub mod migrating {}
 
 #[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}
+
+#[doc = include_str!("../docs/guide/own-consumer-loop.md")]
+pub mod own_consumer_loop {}
+
+#[doc = include_str!("../docs/guide/guarantee.md")]
+pub mod guarantee {}
+
+#[doc = include_str!("../docs/guide/tables.md")]
+pub mod tables {}
+
+#[doc = include_str!("../docs/guide/settings.md")]
+pub mod settings {}

@@ -90,7 +90,7 @@
 //! | `sqs` | no | [`brokers::Sqs`]; HTTP and encryption come with your client |
 //! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
 //! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
-//! | `metrics` | no | [metrics](guide::watching), through the `metrics` facade |
+//! | `metrics` | no | [metrics](guide::monitoring), through the `metrics` facade |
 //! | `dashboard` | no | [`Dashboard`]: a page for operators, as a router of axum 0.8 |
 //! | `cli` | no | [the program `inbox`](guide::operating), for `cargo install` |
 //! | `testing` | no | [`testing`]: a kit for the tests of your handlers |

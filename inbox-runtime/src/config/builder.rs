@@ -324,7 +324,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Continues the [trace](crate::guide::watching#traces) that a message's `traceparent` names. Without this the header is
+    /// Continues the [trace](crate::guide::monitoring#traces) that a message's `traceparent` names. Without this the header is
     /// only passed on to what its handler publishes.
     pub fn propagator(mut self, propagator: impl Propagator) -> Self {
         self.config.traces = Traces(Some(Arc::new(propagator)));

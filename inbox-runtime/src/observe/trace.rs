@@ -6,7 +6,7 @@ use std::sync::Arc;
 use inbox_core::Headers;
 use tracing::Span;
 
-/// Links the spans of `tracing` with the trace that a message's headers name. The [guide](crate::guide::watching#traces) has one
+/// Links the spans of `tracing` with the trace that a message's headers name. The [guide](crate::guide::monitoring#traces) has one
 /// for tracing-opentelemetry.
 pub trait Propagator: Send + Sync + 'static {
     /// Makes `span`, which is new and was never entered, a child of the span in `traceparent`.
