@@ -1,7 +1,15 @@
-//! Exactly-once processing of at-least-once messages: a message that a broker delivers any number of times
-//! changes the database once, and is acknowledged only when that change is durable.
+//! Exactly-once processing of at-least-once messages.
 //!
-//! Annotate an async function, register it, run. The [`guide`] has [a whole service](guide::getting_started) to copy.
+//! Brokers can deliver a message more than once. This crate records each message's id in the same sqlx transaction
+//! as your handler's changes, and acknowledges the message only after that transaction commits. A redelivered message
+//! is recognized and skipped, so it changes the database exactly once.
+//!
+//! It works with PostgreSQL, MySQL, MariaDB and SQLite, and with RabbitMQ, Kafka, NATS JetStream, Redis Streams, SQS
+//! and webhooks. If you are new to it, start with [Getting started](guide::getting_started) in the [`guide`].
+//!
+//! # Example
+//!
+//! Write a handler, register it, and run the inbox:
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
@@ -33,67 +41,78 @@
 //! # }
 //! ```
 //!
-//! # The twenty names that an application needs
+//! # The guarantee
 //!
-//! | to write a handler | |
+//! Everything that a handler does through its transaction is committed exactly once per message id, even after crashes,
+//! timeouts and concurrent deliveries. The guarantee has these limits:
+//!
+//! - Effects outside the transaction, such as HTTP calls, can happen more than once. Make such calls in [`Steps`] with
+//!   an idempotency key, and send messages with [`Tx::publish`].
+//! - The producer must give each message an id, and reuse that id when it resends the message.
+//! - Ids are remembered for 15 days by default. A later duplicate is processed again.
+//! - Commits are only as durable as your database. An asynchronous failover can lose an acknowledged message.
+//!
+//! See [The guarantee](guide::guarantee) for details.
+//!
+//! # API overview
+//!
+//! To write a handler:
+//!
+//! - [`#[inbox_handler]`](macro@inbox_handler) turns an async function into a handler.
+//! - [`Tx`] is the handler's transaction.
+//! - [`HandlerError`] wraps any error, and can also delay the next attempt or reject the message.
+//! - [`State`], [`MessageId`], [`Headers`], [`Attempt`] and [`IdempotencyKey`] are extractors: optional parameters that
+//!   provide shared state and details of the message.
+//! - [`Batch`] passes many messages to one call of a handler.
+//! - [`Steps`] runs calls to external services and stores their results.
+//!
+//! To run handlers:
+//!
+//! - [`InboxBuilder`] configures sources, handlers and settings.
+//! - [`Inbox`] receives messages and runs the handlers. [`Inbox::process`] handles a message that your own code
+//!   received.
+//! - [`brokers`] has the sources and publishers for each broker.
+//! - [`migrate`] creates or upgrades the inbox's tables.
+//! - [`shutdown_signal`] waits for Ctrl-C or SIGTERM.
+//! - [`LOG_FILTER`] is a `tracing` filter that shows the inbox's logs and silences the broker clients.
+//!
+//! To send messages:
+//!
+//! - [`Envelope`] holds a payload with its id, type and headers.
+//! - [`Publish`] lets any sqlx transaction publish through the outbox.
+//!
+//! To test and operate a service:
+//!
+//! - [`TestInbox`](testing::TestInbox) runs handlers in tests, with duplicates, crashes and a simulated clock.
+//! - [`Monitor`] provides counters and health checks.
+//! - [`Admin`] manages dead letters, stored messages and the outbox.
+//!
+//! A library that only defines handlers can depend on `inbox-core` instead, which has the attribute and `Tx` but no
+//! broker clients.
+//!
+//! # Feature flags
+//!
+//! Only `postgres` is enabled by default.
+//!
+//! | Feature | Enables |
 //! |---|---|
-//! | [`#[inbox_handler]`](macro@inbox_handler) | Makes a handler of an async function. |
-//! | [`Tx`] | Its transaction, in which the message's id is recorded already. |
-//! | [`HandlerError`] | What `?` makes of any error; it can also ask for a delay, or reject the message. |
-//! | [`State`] | A parameter with a value that you gave to the builder, such as a client. |
-//! | [`MessageId`] | A parameter with the id that the producer gave the message. |
-//! | [`Attempt`] | A parameter that says how often the message was tried. |
-//! | [`IdempotencyKey`] | A parameter with a key for other services that is the same for every attempt. |
-//! | [`Batch`] | In place of the message: many of them, for one call. |
-//! | [`Steps`] | In place of the transaction: calls to other services, whose answers are remembered. |
-//!
-//! | to run it | |
-//! |---|---|
-//! | [`Inbox`] | Receives messages and runs the handlers, or [processes](Inbox::process) one message that you pass to it. |
-//! | [`InboxBuilder`] | Takes sources, handlers and settings, and reports all that is wrong with them at once. |
-//! | [`brokers`] | Makes the sources and publishers: RabbitMQ, Kafka, NATS, SQS, Redis, webhooks. |
-//! | [`migrate`] | Creates or upgrades the inbox's tables. |
-//! | [`shutdown_signal`] | Waits for Ctrl-C or SIGTERM. |
-//! | [`LOG_FILTER`] | Shows the inbox's log without the noise of the clients below it. |
-//!
-//! | to send, test and look after it | |
-//! |---|---|
-//! | [`Envelope`] | A message with its id, type and headers, as a producer sends it. |
-//! | [`Publish`] | Lets any transaction of sqlx publish through the outbox, as [`Tx::publish`] does. |
-//! | [`TestInbox`](testing::TestInbox) | Runs your handlers in a test, with duplicates, crashes and a clock that you move. |
-//! | [`Monitor`] | Counts outcomes, and says whether the inbox is ready or needs attention. |
-//! | [`Admin`] | Lists, replays and discards dead letters, and manages stored messages and the outbox. |
-//!
-//! # What is promised, and what is not
-//!
-//! The claim of (consumer, message id) and everything that the handler does through its transaction are
-//! committed together or not at all; the delivery is acked after that commit. Whatever crashes, times out,
-//! reconnects or races, the answer is "delivered again" or "already done". What a handler does outside its
-//! transaction (a call to another service) can happen more than once: make such calls in [`Steps`], with
-//! their [`IdempotencyKey`], and send messages with [`Tx::publish`]. "Durable" means as durable as the database: an asynchronous failover can lose a commit
-//! after its message was acked, and no inbox can repair that.
-//!
-//! # Features
-//!
-//! | feature | default | what it adds |
-//! |---|---|---|
-//! | `postgres` | yes | PostgreSQL |
-//! | `mysql` | no | MariaDB and MySQL |
-//! | `sqlite` | no | SQLite, with one worker per file |
-//! | `kafka` | no | [`brokers::Kafka`]; builds librdkafka from its source, with a C and a C++ compiler and `make` |
-//! | `kafka-ssl` | no | encryption and SASL for it; needs OpenSSL's headers and `pkg-config` |
-//! | `rabbitmq` | no | [`brokers::RabbitMq`] |
-//! | `nats` | no | [`brokers::Nats`], without encryption |
-//! | `nats-tls` | no | encrypted connections to NATS, with the `ring` provider of rustls |
-//! | `redis` | no | [`brokers::Redis`], without encryption |
-//! | `redis-tls` | no | encrypted connections to Redis, with rustls |
-//! | `sqs` | no | [`brokers::Sqs`]; HTTP and encryption come with your client |
-//! | `cron` | no | [`brokers::Cron`]: the ticks of a schedule as messages |
-//! | `webhooks` | no | [`brokers::webhooks`]: webhooks and idempotent endpoints, as routers of axum 0.8 |
-//! | `metrics` | no | [metrics](guide::monitoring), through the `metrics` facade |
-//! | `dashboard` | no | [`Dashboard`]: a page for operators, as a router of axum 0.8 |
-//! | `cli` | no | [the program `inbox`](guide::operating), for `cargo install` |
-//! | `testing` | no | [`testing`]: a kit for the tests of your handlers |
+//! | `postgres` | PostgreSQL |
+//! | `mysql` | MariaDB and MySQL |
+//! | `sqlite` | SQLite |
+//! | `kafka` | [`brokers::Kafka`]. Builds librdkafka from source, which needs C and C++ compilers and `make`. |
+//! | `kafka-ssl` | TLS and SASL for Kafka. Needs the OpenSSL headers and `pkg-config`. |
+//! | `rabbitmq` | [`brokers::RabbitMq`] |
+//! | `nats` | [`brokers::Nats`], without TLS |
+//! | `nats-tls` | TLS for NATS, using rustls with the `ring` provider |
+//! | `redis` | [`brokers::Redis`], without TLS |
+//! | `redis-tls` | TLS for Redis, using rustls |
+//! | `sqs` | [`brokers::Sqs`]. Your AWS client provides HTTP and TLS. |
+//! | `cron` | [`brokers::Cron`], a source of scheduled messages |
+//! | `webhooks` | [`brokers::webhooks`]: webhooks and idempotent endpoints as axum 0.8 routers |
+//! | `metrics` | [Metrics](guide::monitoring) through the `metrics` facade |
+//! | `dashboard` | [`Dashboard`], a web interface for operators, as an axum 0.8 router |
+//! | `cli` | [The `inbox` command-line tool](guide::operating), for `cargo install` |
+//! | `testing` | The [`testing`] module, for testing your handlers |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod admin;
@@ -144,8 +163,10 @@ pub use inbox_core::{
     MessageId, Publish, Response, State, Steps, TableKind, Tables, Tx,
 };
 
-/// For authors of an adapter to another broker: implement [`Source`](adapter::Source), and test it with
-/// the `inbox-conformance` crate. An application needs none of this.
+/// Traits and types for writing a broker adapter.
+///
+/// Implement [`Source`](adapter::Source), and test it with the `inbox-conformance` crate. Applications do not need this
+/// module.
 pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::{
@@ -154,8 +175,10 @@ pub mod adapter {
     };
 }
 
-/// What lies beneath the attribute: for a decoder ([`handler::Message`]), an extractor
-/// ([`handler::FromDelivery`]) or a whole [`handler::Handler`] of your own.
+/// Traits and types for extending handlers.
+///
+/// Implement [`handler::Message`] for a custom payload format, [`handler::FromDelivery`] for a custom extractor, or
+/// [`handler::Handler`] to write a handler without the attribute.
 pub mod handler {
     #[doc(inline)]
     pub use inbox_core::{
@@ -168,12 +191,12 @@ pub mod handler {
     };
 }
 
-/// What a [`Monitor`] answers, and what carries traces.
+/// The health and counter types that a [`Monitor`] returns, and the trait for trace propagation.
 pub mod monitor {
     pub use crate::observe::{Condition, Counts, Health, Propagator, RelayStatus};
 }
 
-// The attribute's page is shared with the core, which has these at its root.
+// The attribute's documentation is shared with `inbox-core`, and links to these names at the crate root.
 #[cfg(doc)]
 use handler::{Batched, FromBatch, FromDelivery, HandlerFn, Message};
 

@@ -13,6 +13,7 @@ use tokio::process::Command;
 fn readme_and_guide_show_these_files() {
     let readme = include_str!("../../../README.md");
     let guide = include_str!("../../../inbox-runtime/docs/guide/01-getting-started.md");
+    let testing = include_str!("../../../inbox-runtime/docs/guide/03-testing.md");
     for (file, from, pages) in [
         (
             include_str!("../src/main.rs"),
@@ -24,7 +25,7 @@ fn readme_and_guide_show_these_files() {
             "use std",
             &[guide],
         ),
-        (include_str!("../src/tests.rs"), "#[sqlx::test]", &[guide]),
+        (include_str!("../src/tests.rs"), "#[sqlx::test]", &[testing]),
     ] {
         let code =
             file[file.find(from).unwrap()..].trim_end_matches("\n#[cfg(test)]\nmod tests;\n");

@@ -17,7 +17,7 @@ const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 /// A source whose messages are the [ticks](crate::brokers::Tick) of a cron expression.
 ///
 /// Every instance sends every tick under the same id, and the claim lets one of them process it. No leader is elected.
-/// The [guide](crate::guide::sources#work-by-the-clock) has a whole example.
+/// The [guide](crate::guide::sources#scheduled-work) has a whole example.
 ///
 /// ```
 /// use std::time::Duration;

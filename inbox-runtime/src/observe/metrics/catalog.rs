@@ -32,27 +32,27 @@ macro_rules! catalog {
 }
 
 catalog! {
-    CONSUMED "messaging.client.consumed.messages" "Deliveries that a source has handed over.";
-    SENT "messaging.client.sent.messages" "Messages of the outbox that the broker has confirmed.";
-    DURATION "messaging.process.duration" in Seconds "From the claim until the commit, of a message that was processed.";
-    OUTCOMES "inbox.outcomes" "What became of messages.";
-    INCIDENTS "inbox.incidents" "What happened on the way, and cost no attempt.";
-    LATENCY "inbox.latency" in Seconds "From publishing until the commit, where the broker tells the time.";
-    DUPLICATE_AGE "inbox.duplicate.retention_used" "The age of a duplicate as a part of the retention. Beyond 1 it would have run again.";
-    STOPPED "inbox.consumer.stopped" "1 while it is paused, its circuit breaker is open, or its last ten tries have failed.";
-    SOURCE_UP "inbox.source.up" "1 while it is being consumed.";
-    UNSETTLED "inbox.source.unsettled" "Deliveries in hand. At the prefetch the source delivers no more.";
-    DATABASE_UP "inbox.database.up" "1 while the database answers.";
-    ATTENTION "inbox.needs_attention" "1 while somebody must look.";
-    DEAD_LETTERS "inbox.dead_letters" "Open dead letters.";
-    WAITING "inbox.waiting.messages" "Messages that wait in the database.";
-    OLDEST "inbox.waiting.oldest" in Seconds "For how long the oldest of them has waited.";
-    BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys that are blocked by a dead letter.";
-    OUTBOX "inbox.outbox.messages" "Messages that are not sent.";
-    OUTBOX_LAG "inbox.outbox.lag" in Seconds "The age of the oldest one that is pending or waiting.";
-    ROWS "inbox.table.rows" "Rows; beyond 100,000 an estimate.";
-    SIZE "inbox.table.size" in Bytes "With its indexes.";
-    PURGE_LAG "inbox.table.purge_lag" in Seconds "For how long its oldest row has been due for the purge.";
+    CONSUMED "messaging.client.consumed.messages" "Deliveries received from a source.";
+    SENT "messaging.client.sent.messages" "Outbox messages confirmed by the broker.";
+    DURATION "messaging.process.duration" in Seconds "Time from claim to commit for processed messages.";
+    OUTCOMES "inbox.outcomes" "Messages by outcome.";
+    INCIDENTS "inbox.incidents" "Problems that did not count as an attempt.";
+    LATENCY "inbox.latency" in Seconds "Time from publish to commit, if the broker reports a publish time.";
+    DUPLICATE_AGE "inbox.duplicate.retention_used" "Age of a duplicate as a fraction of the retention period.";
+    STOPPED "inbox.consumer.stopped" "1 if the consumer is paused, its circuit breaker is open, or its last ten runs failed.";
+    SOURCE_UP "inbox.source.up" "1 if the source is being consumed.";
+    UNSETTLED "inbox.source.unsettled" "Unacknowledged deliveries. The source stops at its prefetch limit.";
+    DATABASE_UP "inbox.database.up" "1 if the database is reachable.";
+    ATTENTION "inbox.needs_attention" "1 if the inbox has a health alert.";
+    DEAD_LETTERS "inbox.dead_letters" "Dead letters that have not been replayed or discarded.";
+    WAITING "inbox.waiting.messages" "Messages waiting in the database.";
+    OLDEST "inbox.waiting.oldest" in Seconds "How long the oldest waiting message has waited.";
+    BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys blocked by a dead letter.";
+    OUTBOX "inbox.outbox.messages" "Unsent outbox messages.";
+    OUTBOX_LAG "inbox.outbox.lag" in Seconds "Age of the oldest pending or waiting outbox message.";
+    ROWS "inbox.table.rows" "Rows in the table, estimated above 100,000.";
+    SIZE "inbox.table.size" in Bytes "Size of the table, including its indexes.";
+    PURGE_LAG "inbox.table.purge_lag" in Seconds "How long the oldest row has been due for purging.";
 }
 
 #[cfg(test)]
