@@ -1,5 +1,5 @@
-# Rules for Prometheus. Nothing is lost while one of these fires, but something waits for a person: see `inbox status`.
-# MessageCounts of the tables are the same in all processes of a job, so they are taken by `max`.
+# Prometheus alert rules. No message is lost while an alert fires, but an operator must act: see `inbox status`.
+# Every process of a job reports the same table counts, so the rules aggregate them with `max`.
 groups:
   - name: inbox
     rules:
@@ -7,7 +7,7 @@ groups:
         expr: max by (job) (inbox_dead_letters) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} messages were given up. Run `inbox dead-letters list`."
+          summary: "{{ $value }} messages were dead-lettered. Run `inbox dead-letters list`."
 
       - alert: InboxConsumerStopped
         expr: max by (job, messaging_consumer_group_name) (inbox_consumer_stopped) > 0
@@ -21,14 +21,14 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "No process reaches its database, or the source {{ $labels.messaging_destination_name }}."
+          summary: "No process can reach the database or the source {{ $labels.messaging_destination_name }}."
 
       - alert: InboxGone
         expr: max by (job) (inbox_database_up offset 1h) unless max by (job) (inbox_database_up)
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "No process of {{ $labels.job }} is running any more."
+          summary: "No process of {{ $labels.job }} is running."
 
       - alert: InboxMessagesWait
         expr: max by (job) (inbox_waiting_oldest_seconds) > 3600
@@ -51,11 +51,11 @@ groups:
           > 0.5
         labels: { severity: critical }
         annotations:
-          summary: "Duplicates come after three quarters of the retention. Raise it, before one runs twice."
+          summary: "Duplicates are arriving after 75% of the retention period. Increase it before one runs twice."
 
       - alert: InboxRelayBehind
         expr: max by (job) (inbox_outbox_lag_seconds) > 60 or max by (job) (inbox_outbox_messages{state="dead"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The outbox is behind, or has set messages aside. Run `inbox outbox list`."
+          summary: "The outbox relay is behind, or some messages could not be published. Run `inbox outbox list`."

@@ -1,5 +1,5 @@
-//! Billing and receipts. The first tells the second through the outbox, in the transaction of its charge, so whatever is
-//! killed there is a message for each charge and none without.
+//! The billing and receipts handlers. Billing publishes through the outbox in the same transaction as the charge, so
+//! there is exactly one message per charge, even after a crash.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use sqlx::Postgres;
 use crate::broker::{Broker, CHARGES, ORDERS};
 use crate::{OrderPlaced, database};
 
-/// How long each handler dawdles.
+/// An artificial delay in each handler.
 #[derive(Debug, Clone, Copy)]
 struct Pause(Duration);
 
@@ -91,12 +91,12 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
         .await
         .map_err(|error| error.to_string())?;
     let consuming = format!(
-        "consuming {ORDERS} and {CHARGES}; end it with Ctrl-C, or the hard way: kill -9 {}",
+        "consuming {ORDERS} and {CHARGES}; stop with Ctrl-C, or simulate a crash with kill -9 {}",
         std::process::id()
     );
     let monitor = inbox.monitor();
     tokio::spawn(async move {
-        // Until then there may be no queue.
+        // The queue may not exist before this point.
         while !monitor.health().is_ready() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -1,41 +1,41 @@
-//! Every order is charged once and gets one receipt, whatever is killed meanwhile.
+//! Charges every order once and writes one receipt for it, even if you kill the processes.
 //!
 //! ```text
 //! produce: shop ─► outbox, broker, inbox ─► consume: billing ─► outbox, broker, inbox ─► receipts
 //! ```
 //!
-//! It needs a PostgreSQL server and a broker, and keeps to tables and queues (topics, streams) of its own there:
+//! The example needs a PostgreSQL server and a broker. It creates its own tables and queues (or topics, or streams).
 //!
 //! ```text
 //! export DATABASE_URL=postgres://user:password@localhost:5432/app
 //! export AMQP_URL=amqp://guest:guest@localhost:5672/%2f
 //! ```
 //!
-//! (`--broker` chooses another one, and `--help` lists them: the handlers are the same, `broker/` is all that differs.)
+//! `--broker` selects another broker, and `--help` lists them. Only the code in `broker/` differs between them.
 //!
-//! In one terminal, slowly, so that there is time to kill it:
+//! Start the consumer in one terminal. `--slow` gives you time to kill it:
 //!
 //! ```text
 //! cargo run -p billing -- consume --slow
 //! ```
 //!
-//! (`RUST_LOG=inbox_runtime=debug` shows each message.)
+//! Set `RUST_LOG=inbox_runtime=debug` to log each message.
 //!
-//! In another one, with the process id that the consumer shows:
+//! In another terminal, produce orders and kill the consumer, using the process id that it printed:
 //!
 //! ```text
 //! cargo run -p billing -- produce 1000
 //! kill -9 PID
 //! ```
 //!
-//! Start the consumer again (kill it as often as you like, or the servers too), and when all is done:
+//! Restart the consumer. You can kill it, or the servers, as often as you like. When it has caught up, run:
 //!
 //! ```text
 //! cargo run -p billing -- check 1000
 //! ```
 //!
-//! Nothing is doubled and nothing is missing. The orders are made from their numbers, so `produce` can be killed and
-//! started again too, and `check` knows what must have come of them without asking anybody.
+//! The check finds no duplicates and no missing orders. Each order is derived from its number, so you can also kill and
+//! restart `produce`, and `check` can compute the expected result independently.
 
 mod broker;
 mod consume;
@@ -52,14 +52,14 @@ Orders, billing and receipts in a chain, on PostgreSQL and a broker of your choi
 
 usage: billing COMMAND [--broker NAME]
 
-  consume [--slow]   charge orders and write receipts until Ctrl-C; makes the queues and the tables
-  produce COUNT      place and send those of orders 1 to COUNT that are missing
-  check COUNT        compare the database with what orders 1 to COUNT must have come to
+  consume [--slow]   charge orders and write receipts until Ctrl-C; creates the queues and tables
+  produce COUNT      place and publish orders 1 to COUNT, skipping any that exist
+  check COUNT        check that orders 1 to COUNT were each processed exactly once
 
 environment: DATABASE_URL, and for consume and produce the broker's address
-exit status: 0 done, 1 the check found a difference, 2 it could not run";
+exit status: 0 on success, 1 if the check found a difference, 2 on other errors";
 
-/// The event, as the shop makes it and billing passes it on.
+/// The event that the shop publishes and billing forwards.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 struct OrderPlaced {
     order: String,
@@ -68,7 +68,7 @@ struct OrderPlaced {
 }
 
 impl OrderPlaced {
-    /// The order with this number, always the same in one shop.
+    /// Derives an order from the shop's name and the order's number.
     fn numbered(shop: &str, number: u32) -> Self {
         Self {
             order: format!("{shop}-{number:06}"),
@@ -93,7 +93,7 @@ fn main() -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&format!("no runtime: {error}")),
+        Err(error) => return failed(&format!("cannot start the tokio runtime: {error}")),
     };
     let answer = match args.as_slice() {
         ["consume"] => runtime.block_on(consume::consume(broker, false)),
@@ -110,11 +110,8 @@ fn main() -> ExitCode {
             print!("{HELP}\n\n{NAMES}");
             Ok(true)
         }
-        [] => Err(format!("no command\n\n{HELP}")),
-        other => Err(format!(
-            "`{}` is no command of this example\n\n{HELP}",
-            other.join(" ")
-        )),
+        [] => Err(format!("missing command\n\n{HELP}")),
+        other => Err(format!("unknown command `{}`\n\n{HELP}", other.join(" "))),
     };
     match answer {
         Ok(true) => ExitCode::SUCCESS,
@@ -123,7 +120,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Takes `--broker NAME` out of the arguments, wherever it is.
+/// Removes `--broker NAME` from the arguments and returns that broker.
 fn chosen_broker(args: &mut Vec<&str>) -> Result<&'static dyn Broker, String> {
     let Some(place) = args.iter().position(|arg| *arg == "--broker") else {
         return broker::named("rabbitmq");
@@ -145,9 +142,7 @@ fn number_of_orders(text: &str) -> Result<u32, String> {
     text.parse()
         .ok()
         .filter(|count| (1..=100_000).contains(count))
-        .ok_or_else(|| {
-            format!("the number of orders `{text}` is not a whole number from 1 to 100000")
-        })
+        .ok_or_else(|| format!("the number of orders `{text}` is not an integer from 1 to 100000"))
 }
 
 fn environment(name: &str, example: &str) -> Result<String, String> {
@@ -160,13 +155,13 @@ fn environment(name: &str, example: &str) -> Result<String, String> {
     }
 }
 
-/// Connects, and makes the tables of this example.
+/// Connects to the database and creates this example's tables.
 async fn database() -> Result<PgPool, String> {
     let example = "postgres://user:password@localhost:5432/app";
     let url = environment("DATABASE_URL", example)?;
     let options: PgConnectOptions = url.parse().map_err(|error| {
         format!(
-            "DATABASE_URL is no PostgreSQL address: {error}\n  help: export DATABASE_URL={example}"
+            "DATABASE_URL is not a PostgreSQL URL: {error}\n  help: export DATABASE_URL={example}"
         )
     })?;
     let place = format!(
@@ -174,10 +169,10 @@ async fn database() -> Result<PgPool, String> {
         options.get_host(),
         options.get_port()
     );
-    // A pool goes on trying; whether there is a server at all is better known at once.
+    // A pool keeps retrying, so connect directly first to report an unreachable server immediately.
     if let Err(error) = options.connect().await {
         return Err(format!(
-            "{place} cannot be connected to: {error}\n  help: check that it runs, and what DATABASE_URL says"
+            "cannot connect to {place}: {error}\n  help: check DATABASE_URL, and that the server is running"
         ));
     }
     let tables = async {
@@ -193,18 +188,18 @@ async fn database() -> Result<PgPool, String> {
     };
     tables
         .await
-        .map_err(|error| format!("the tables of this example cannot be made on {place}: {error}"))
+        .map_err(|error| format!("cannot create the example's tables on {place}: {error}"))
 }
 
-/// A new database is a new shop: what the broker still has of an old one are other orders.
+/// Returns the shop's name. It is random per database, so order ids differ from any that are left in the broker.
 async fn shop(pool: &PgPool) -> Result<String, String> {
     let name = sqlx::query_scalar("SELECT name FROM example_shop_name")
         .fetch_one(pool)
         .await;
-    name.map_err(|error| format!("the database cannot be read: {error}"))
+    name.map_err(|error| format!("cannot read the database: {error}"))
 }
 
-/// What the database must hold is computed from the numbers of the orders alone.
+/// Compares the database with the expected result, which is computed from the order numbers alone.
 async fn check(count: u32) -> Result<bool, String> {
     let pool = database().await?;
     let shop = shop(&pool).await?;
@@ -225,7 +220,7 @@ async fn check(count: u32) -> Result<bool, String> {
         .bind(&ids)
         .fetch_one(&pool)
         .await?;
-        // Of all orders ever, since accounts are shared by them.
+        // Sum over all orders, including earlier runs, because they share the accounts.
         let balances: (i64, i64) = sqlx::query_as(
             "SELECT (SELECT COALESCE(sum(balance_cents), 0)::bigint FROM example_accounts), \
              (SELECT COALESCE(sum(amount_cents), 0)::bigint FROM example_ledger)",
@@ -236,9 +231,9 @@ async fn check(count: u32) -> Result<bool, String> {
     };
     let ((rows, charged, sum), (receipts, receipted), (balances, ledger)) = found
         .await
-        .map_err(|error| format!("the database cannot be read: {error}"))?;
+        .map_err(|error| format!("cannot read the database: {error}"))?;
     let count = i64::from(count);
-    println!("            orders   missing   doubled");
+    println!("            orders   missing  repeated");
     println!(
         "charged   {charged:>8}  {:>8}  {:>8}",
         count - charged,
@@ -250,15 +245,13 @@ async fn check(count: u32) -> Result<bool, String> {
         receipts - receipted
     );
     println!("ledger    {sum:>8} cents, expected {expected}");
-    println!("balances  {balances:>8} cents, the whole ledger {ledger}");
+    println!("balances  {balances:>8} cents, ledger total {ledger}");
     let doubled = rows > charged || receipts > receipted;
     let missing = charged < count || receipted < count;
     if doubled {
-        println!("\nWRONG: something was done twice.");
+        println!("\nWRONG: an order was processed twice.");
     } else if missing {
-        println!(
-            "\nNot all is done yet: produce {count} orders, and let a consumer run until it is quiet."
-        );
+        println!("\nSome orders are missing. Run `produce {count}`, and let a consumer catch up.");
     } else if sum != expected || balances != ledger {
         println!("\nWRONG: the sums differ.");
     } else {

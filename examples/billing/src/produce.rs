@@ -1,4 +1,4 @@
-//! The shop: it commits each order together with its message, and has a relay and no handler.
+//! The shop, which commits each order together with its message. It has a relay and no handler.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{OrderPlaced, database};
 
 pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, String> {
     let pool = database().await?;
-    // Another service than billing, so it has an outbox of its own.
+    // The shop is a separate service, so it has its own outbox.
     let tables = Tables::default().schema("example_shop");
     let shop = Inbox::builder(pool.clone())
         .tables(tables.clone())
@@ -40,13 +40,13 @@ pub(crate) async fn produce(broker: &dyn Broker, count: u32) -> Result<bool, Str
     };
     relay.run_until(async { placed = placing.await }).await;
     placed.map_err(|error| {
-        format!("the shop's database has failed: {error}\n  help: produce them again")
+        format!("the shop's database failed: {error}\n  help: run `produce` again")
     })?;
-    println!("{count} orders are placed, and the broker has confirmed them");
+    println!("{count} orders were placed and confirmed by the broker");
     Ok(true)
 }
 
-/// Does nothing for an order that exists, so that a shop that was killed can be started again.
+/// Skips an order that already exists, so that the shop can be restarted after a crash.
 async fn place(
     pool: &PgPool,
     tables: &Tables,
@@ -69,7 +69,7 @@ async fn place(
     tx.commit().await
 }
 
-/// A service would simply go on running. This one ends when its outbox is empty.
+/// Waits until the outbox is empty. A real service would keep running instead.
 async fn until_sent(pool: &PgPool) -> sqlx::Result<()> {
     let mut told = None;
     loop {
@@ -83,8 +83,8 @@ async fn until_sent(pool: &PgPool) -> sqlx::Result<()> {
         }
         if let Some(failure) = failure.filter(|failure| told.as_ref() != Some(failure)) {
             eprintln!(
-                "{unsent} orders wait in the outbox: {failure}\n  \
-                 help: they go out when the broker and `cargo run -p billing -- consume` run; Ctrl-C loses none"
+                "{unsent} orders are waiting in the outbox: {failure}\n  \
+                 help: start the broker and `cargo run -p billing -- consume`; it is safe to press Ctrl-C"
             );
             told = Some(failure);
         }

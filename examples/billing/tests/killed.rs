@@ -1,4 +1,4 @@
-//! The example, as its documentation says to try it: on each broker, with the consumer killed in the middle.
+//! Runs the example as its documentation describes: on each broker, killing the consumer midway.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::TcpListener;
@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 /// How many orders are produced.
 const COUNT: &str = "300";
 
-/// On an address that no other test uses, the port stays free while the consumer is dead.
+/// No other test uses this address, so the port stays free while the consumer is down.
 static WEBHOOK_ADDRESS: LazyLock<String> = LazyLock::new(|| {
     let free = TcpListener::bind("127.0.0.77:0").unwrap();
     free.local_addr().unwrap().to_string()
@@ -34,14 +34,14 @@ fn billing(sandbox: &Sandbox<Postgres>, args: &[&str]) -> Command {
     command
 }
 
-/// A slow consumer that is ready.
+/// Starts a slow consumer and waits until it is ready.
 async fn consume(sandbox: &Sandbox<Postgres>, broker: &str) -> Child {
     let mut consumer = billing(sandbox, &["consume", "--slow", "--broker", broker])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(consumer.stdout.take().unwrap()).lines();
-    // What start-up warns of comes before.
+    // Skip any startup warnings.
     loop {
         let line = lines.next_line().await.unwrap().expect("it ended");
         if line.starts_with("consuming ") {

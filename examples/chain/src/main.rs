@@ -1,4 +1,4 @@
-//! Exactly-once from end to end, in a world that loses confirms and answers.
+//! End-to-end exactly-once processing across three services, while confirms and responses get lost.
 //!
 //! ```text
 //! cargo run -p chain
@@ -7,7 +7,7 @@
 //!                                     └─► card service
 //! ```
 //!
-//! The services are in `services.rs`. `cargo run -p billing` has such a chain on PostgreSQL and real brokers.
+//! The services are in `services.rs`. The `billing` example is a similar chain on PostgreSQL and real brokers.
 
 mod services;
 mod world;
@@ -28,7 +28,7 @@ use crate::world::{CardService, Faults, Network};
 const ACCOUNTS: [&str; 3] = ["ada", "bob", "cleo"];
 const ORDERS: usize = 30;
 
-/// After this time something is wrong.
+/// The example fails if it runs longer than this.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 #[tokio::main]
@@ -64,7 +64,7 @@ async fn main() -> Result<(), BoxError> {
         ));
     }
 
-    println!("{ORDERS} orders go from the shop through billing to their receipts.");
+    println!("Sending {ORDERS} orders through three services: shop, billing and receipts.");
     for (number, account) in (1..).zip(ACCOUNTS.iter().cycle().take(ORDERS)) {
         let account = (*account).to_owned();
         place(
@@ -83,7 +83,7 @@ async fn main() -> Result<(), BoxError> {
         service.await?;
     }
 
-    println!("\nOn the way:");
+    println!("\nWhat went wrong:");
     faults.report();
     check([&shop, &billing, &receipts], card.payments()).await
 }
@@ -100,15 +100,16 @@ async fn check(books: [&Books; 3], payments: usize) -> Result<(), BoxError> {
         }
     }
     if !is_right {
-        return Err(format!("the books differ; the card service has {payments} payments").into());
+        return Err(format!(
+            "the services' tables differ; the card service has {payments} payments"
+        )
+        .into());
     }
-    println!(
-        "\nEvery order has one payment, one charge and one receipt, in the order of its account."
-    );
+    println!("\nEvery order has one payment, one charge and one receipt, in order per account.");
     Ok(())
 }
 
-/// The database of one service. Its table has no unique key: nothing but the inbox prevents a second row.
+/// The database of one service. Its table has no unique constraint, so only the inbox prevents a second row.
 struct Books {
     pool: SqlitePool,
     table: &'static str,
@@ -127,7 +128,7 @@ impl Books {
         Ok(Self { pool, table })
     }
 
-    /// In a hurry, for the sake of the show.
+    /// Uses short delays, so that the example finishes quickly.
     fn inbox(&self) -> InboxBuilder<Sqlite> {
         let moment = Duration::from_millis(20);
         Inbox::builder(self.pool.clone())
@@ -136,7 +137,7 @@ impl Books {
             .retry(RetryPolicy::default().first_delay(moment))
     }
 
-    /// The orders of an account, as they were booked.
+    /// Returns an account's order numbers in the order in which they were booked.
     async fn numbers(&self, account: &str) -> sqlx::Result<Vec<i64>> {
         let select = format!(
             "SELECT number FROM {} WHERE account = ? ORDER BY rowid",

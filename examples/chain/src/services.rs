@@ -1,4 +1,4 @@
-//! Three services, each with a database of its own. This is all that their authors write.
+//! Three services, each with its own database. This file is all of their application code.
 
 use inbox_runtime::{HandlerError, Publish as _, State, Steps, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ pub(crate) struct Charged {
     payment: Payment,
 }
 
-/// The shop: an order and its message are committed together. No inbox runs here, only a relay.
+/// The shop commits an order together with its message. It has no handler and runs only a relay.
 pub(crate) async fn place(shop: &SqlitePool, order: &Order) -> sqlx::Result<()> {
     let mut tx = shop.begin().await?;
     sqlx::query("INSERT INTO orders (number, account) VALUES (?, ?)")
@@ -32,7 +32,7 @@ pub(crate) async fn place(shop: &SqlitePool, order: &Order) -> sqlx::Result<()> 
     tx.commit().await
 }
 
-/// Billing: calls the card service, then books and tells of it. Stored, so that order survives failures.
+/// Billing calls the card service, books the charge and publishes it. Stored mode preserves order after failures.
 #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
 pub(crate) async fn charge(
     order: Order,
@@ -59,10 +59,10 @@ pub(crate) async fn charge(
     tx.publish("charges", &charged)
         .key(&charged.account)
         .await?;
-    faults.strike("a transaction of billing failed after the call")
+    faults.strike("billing failed after calling the card service")
 }
 
-/// Receipts: the end of the chain.
+/// The receipts service is the end of the chain.
 #[inbox_handler(consumer = "receipts", order_by = "payload:/account")]
 pub(crate) async fn write_receipt(charged: Charged, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO receipts (number, account, payment) VALUES (?, ?, ?)")

@@ -1,4 +1,4 @@
-//! What the services cannot choose: a network that loses answers, and another company's card service.
+//! Simulates the services' environment: a network that loses responses, and a third-party card service.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,14 +8,14 @@ use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
 use inbox_runtime::{Envelope, HandlerError};
 use serde::{Deserialize, Serialize};
 
-/// Each thing that can go wrong does so every so many times.
+/// Each kind of fault happens once in this many opportunities.
 const EVERY: u32 = 6;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts the chances of each kind of fault.
+/// Counts the opportunities for each kind of fault.
 #[derive(Clone, Default)]
 pub(crate) struct Faults(Arc<Mutex<BTreeMap<&'static str, u32>>>);
 
@@ -33,12 +33,12 @@ impl Faults {
 
     pub(crate) fn report(&self) {
         for (what, chances) in &*lock(&self.0) {
-            println!("{:>5} times {what}", chances / EVERY);
+            println!("{:>5} times: {what}", chances / EVERY);
         }
     }
 }
 
-/// The way to the broker. A relay that gets no confirm cannot know that its message has arrived, and sends it again.
+/// The connection to the broker. If a confirm is lost, the relay must send the message again.
 pub(crate) struct Network(pub(crate) MemoryBroker, pub(crate) Faults);
 
 #[async_trait]
@@ -47,7 +47,7 @@ impl Publisher for Network {
         self.0.publish(queue, envelope.clone());
         let confirm = self
             .1
-            .strike("the broker's confirm was lost, and a message sent twice");
+            .strike("the broker's confirm was lost, so the relay sent the message again");
         confirm.map_err(|lost| PublishError::Failed {
             destination: queue.to_owned(),
             source: lost.into_error().into(),
@@ -61,7 +61,7 @@ pub(crate) struct Payment {
     cents: i64,
 }
 
-/// Takes the money once for each idempotency key, as payment providers do.
+/// Charges once per idempotency key, as payment providers do.
 #[derive(Clone)]
 pub(crate) struct CardService {
     payments: Arc<Mutex<BTreeMap<String, Payment>>>,
@@ -79,7 +79,7 @@ impl CardService {
         let number = payments.len() as i64 + 1;
         let payment = *payments.entry(key).or_insert(Payment { number, cents });
         self.faults
-            .strike("the card service took the money, and its answer was lost")?;
+            .strike("the card service charged the card, but its response was lost")?;
         Ok(payment)
     }
 

@@ -1,4 +1,4 @@
-//! Processes messages exactly once in a consumer loop of your own. Run it with `cargo run -p direct`.
+//! Processes messages exactly once in your own consumer loop. Run it with `cargo run -p direct`.
 
 use std::collections::VecDeque;
 
@@ -47,7 +47,7 @@ async fn main() -> Result<(), BoxError> {
         .build()
         .await?;
 
-    // This stands for your broker's client: an id, a payload, and whether it is a redelivery.
+    // A stand-in for your broker's client. Each entry has an id, a payload and a redelivery flag.
     let mut queue = VecDeque::from([
         ("order-1", r#"{"amount_cents":250}"#, false),
         ("order-1", r#"{"amount_cents":250}"#, true),

@@ -1,11 +1,11 @@
-//! An inbox that can be watched: metrics for Prometheus, and traces for OpenTelemetry. It needs nothing installed.
+//! An inbox that exports Prometheus metrics and OpenTelemetry traces. It needs no servers.
 //!
 //! ```text
 //! cargo run -p observed
 //! curl http://127.0.0.1:9464/metrics
 //! ```
 //!
-//! Beside it are `alerts.yml` for Prometheus and `grafana.json`, to be imported.
+//! This directory also has Prometheus alert rules (`alerts.yml`) and a Grafana dashboard (`grafana.json`).
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ use tokio::net::TcpListener;
 
 const ADDRESS: &str = "127.0.0.1:9464";
 
-/// Some orders fail at first, and some for good.
+/// Charges an order. Some orders fail once, and some are rejected.
 #[inbox_handler(consumer = "billing", from = "orders")]
 async fn charge(
     order: u64,
@@ -48,7 +48,7 @@ async fn write_receipt(_order: u64, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerE
     Ok(())
 }
 
-/// Installs the exporter, which must come before `build()`, and returns its page.
+/// Installs the exporter and returns the `/metrics` route. Call this before `build()`.
 fn export_metrics() -> Result<Router, BoxError> {
     let parts_of_retention = Matcher::Full("inbox.duplicate.retention_used".to_owned());
     let exporter = PrometheusBuilder::new()
@@ -67,7 +67,7 @@ fn export_metrics() -> Result<Router, BoxError> {
 }
 
 fn configure(pool: SqlitePool, broker: &MemoryBroker) -> InboxBuilder<Sqlite> {
-    // Without delays of its own, like RabbitMQ: a message that fails is parked.
+    // Like RabbitMQ, these queues cannot delay a redelivery, so a failed message is parked in the database.
     let queue = |name| broker.queue(name).with_capabilities(Capabilities::new());
     Inbox::builder(pool)
         .source("orders", queue("orders"))
@@ -84,7 +84,7 @@ async fn open(folder: &Path) -> sqlx::Result<SqlitePool> {
     SqlitePool::connect_with(file.journal_mode(SqliteJournalMode::Wal)).await
 }
 
-/// Every fifth order comes twice. Each begins a trace, whose id ends in its number.
+/// Sends an order that starts a new trace, whose id ends in the order's number. Every fifth order is sent twice.
 fn send_order(broker: &MemoryBroker, number: u64) {
     let mut order = Envelope::new(number.to_string())
         .id(format!("order-{number}"))
@@ -109,7 +109,7 @@ async fn main() -> Result<(), BoxError> {
         );
     }))?;
     let (metrics, listener) = (export_metrics()?, TcpListener::bind(ADDRESS).await?);
-    println!("Metrics are at http://{ADDRESS}/metrics until Ctrl-C.");
+    println!("Serving metrics at http://{ADDRESS}/metrics. Press Ctrl-C to stop.");
     tokio::spawn(axum::serve(listener, metrics).into_future());
 
     let (folder, broker) = (tempfile::tempdir()?, MemoryBroker::new());

@@ -1,4 +1,4 @@
-//! A real Prometheus reads the metrics, the rules and the dashboard; a trace survives all that can happen to a message.
+//! Checks the metrics, alert rules and dashboard queries in a real Prometheus, and that a trace follows its message.
 
 use std::process::Stdio;
 use std::sync::Mutex;
@@ -74,7 +74,7 @@ async fn third_time(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError>
 #[tokio::test]
 async fn a_trace_goes_on_through_parking_replay_and_the_outbox() {
     static SPANS: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
-    // Of this test's order only. For all threads, because SQLite's enter the spans too.
+    // Collect only this order's spans. The subscriber is global, because SQLite's threads also enter the spans.
     let subscriber = traces::subscriber(|span| {
         let is_ours = span.span_context.trace_id().to_string() == format!("{:032}", 42);
         SPANS.lock().unwrap().extend(is_ours.then_some(span));
@@ -186,7 +186,7 @@ mod slow {
         answers("inbox_dead_letters == 1").await;
         answers(r#"ALERTS{alertname="InboxDeadLetters", alertstate="firing"}"#).await;
 
-        // A copy after 14 of 15 days.
+        // Simulate a duplicate that arrives on day 14 of a 15-day retention.
         let age = "UPDATE inbox_processed_messages SET received_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-14 days')";
         sqlx::query(age).execute(&pool).await.unwrap();
         send_order(&broker, 1);

@@ -1,4 +1,4 @@
-//! Traces through tracing-opentelemetry.
+//! Connects the inbox's spans to OpenTelemetry through tracing-opentelemetry.
 
 use std::collections::HashMap;
 
@@ -39,7 +39,7 @@ impl Propagator for W3c {
     }
 }
 
-/// Turns spans into those of OpenTelemetry, and hands each to `export` when it has ended.
+/// Returns a subscriber that converts spans to OpenTelemetry spans and passes each finished one to `export`.
 pub(crate) fn subscriber(export: fn(SpanData)) -> impl Subscriber {
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(Exporter(export))
@@ -50,7 +50,7 @@ pub(crate) fn subscriber(export: fn(SpanData)) -> impl Subscriber {
         .with(spans)
 }
 
-/// Stands for that of the crate `opentelemetry-otlp`.
+/// A stand-in for the exporter in `opentelemetry-otlp`.
 #[derive(Debug)]
 struct Exporter(fn(SpanData));
 

@@ -1,4 +1,4 @@
-//! `--dashboard`: an inbox that keeps running, and the page beside it.
+//! `--dashboard`: keeps an inbox running and serves the dashboard.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -21,24 +21,25 @@ pub(crate) async fn show(
         .report_interval(Duration::from_millis(500))
         .build()
         .await?;
-    let page = Dashboard::new(Admin::open(pool, &Tables::default()).await?)
+    let dashboard = Dashboard::new(Admin::open(pool, &Tables::default()).await?)
         .allow_changes(|_| Some("you".to_owned()));
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, 7878)).await {
         Ok(listener) => listener,
         Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,
     };
     screen.line(&format!(
-        "\nThe handler is mended now: it takes a negative amount as a refund. Find order-09 among the dead letters, and replay it.\n\n  \
-         on the page      http://{}/\n  \
-         or in a terminal cargo install --path inbox-runtime --features cli\n                   \
+        "\nThe handler now treats a negative amount as a refund. \
+         Find order-09 among the dead letters and replay it.\n\n  \
+         in a browser:    http://{}/\n  \
+         in a terminal:   cargo install --path inbox-runtime --features cli\n                   \
          export DATABASE_URL='sqlite:{}'\n                   \
          inbox status\n\n\
-         Ctrl-C ends this.",
+         Press Ctrl-C to stop.",
         listener.local_addr()?,
         std::path::absolute(file)?.display(),
     ));
     let (served, _) = tokio::join!(
-        page.serve(listener, shutdown_signal()),
+        dashboard.serve(listener, shutdown_signal()),
         inbox.run_until(shutdown_signal())
     );
     Ok(served?)

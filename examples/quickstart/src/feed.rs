@@ -1,6 +1,6 @@
-//! Sends the lines of the input, and makes the broker do with them what brokers do at bad moments.
+//! Publishes the input and injects the faults: duplicates, lost acks and broken connections.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -14,18 +14,18 @@ use crate::QUEUE;
 use crate::orders::{Ledger, Orders};
 use crate::screen::Screen;
 
-/// How many messages may wait in the queue: few at first, so that what is shown comes in a readable order.
+/// Limits the queue's length. The limit starts low so that the trace appears in a readable order.
 const fn max_waiting(number: u64) -> usize {
     if number < 50 { 3 } else { 200 }
 }
 
-/// After how many lines the broker's log is counted and emptied.
+/// The number of lines after which the broker's log is counted and cleared.
 const LOG_EVERY: u64 = 10_000;
 
-/// How often the connection breaks in one run; each time costs the consumers some moments.
+/// Limits the broken connections in one run, because reconnecting takes time.
 const MAX_CUTS: u64 = 10;
 
-/// What goes wrong, and when.
+/// Injects faults and counts them.
 pub(crate) struct Faults {
     broker: MemoryBroker,
     screen: &'static Screen,
@@ -35,6 +35,7 @@ pub(crate) struct Faults {
     cuts: Mutex<HashSet<String>>,
     cuts_planned: AtomicU64,
     delivered: AtomicU64,
+    counts: Mutex<BTreeMap<&'static str, usize>>,
 }
 
 impl Faults {
@@ -51,28 +52,29 @@ impl Faults {
             cuts: Mutex::default(),
             cuts_planned: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
+            counts: Mutex::default(),
         }
     }
 
-    /// Sends the `number`th message, with the fault that is its turn.
+    /// Publishes the `number`th message, rotating through the kinds of fault.
     fn send(&self, number: u64, envelope: Envelope, before_last: Option<&Envelope>) {
         let name = envelope.id.clone();
         let name = name.as_deref();
         match (number % 5, name) {
             (1, _) => {
-                self.screen.sent(name, "sent in three copies at once");
+                self.screen.sent(name, "sent three times");
                 self.broker.publish_copies(QUEUE, envelope, 3);
+                self.count("messages delivered in triplicate", 1);
             }
             (2, Some(id)) => {
-                self.screen
-                    .sent(name, "sent, and the ack of its first delivery gets lost");
+                self.screen.sent(name, "sent; its first ack will be lost");
                 self.broker.lose_ack(QUEUE, id, 1, LostAck::Gone);
                 self.broker.publish(QUEUE, envelope);
             }
             (3, Some(id)) if self.cuts_planned.fetch_add(1, Ordering::Relaxed) < MAX_CUTS => {
                 self.screen.sent(
                     name,
-                    "sent, and the connection will break between its COMMIT and its ack",
+                    "sent; the connection will break between COMMIT and ack",
                 );
                 self.lock_cuts().insert(id.to_owned());
                 self.broker.publish(QUEUE, envelope);
@@ -84,6 +86,7 @@ impl Faults {
                     self.screen
                         .sent(again.id.as_deref(), "sent again by its producer");
                     self.broker.publish(QUEUE, again.clone());
+                    self.count("messages sent again by the producer", 1);
                 }
             }
             _ => {
@@ -93,43 +96,60 @@ impl Faults {
         }
     }
 
-    /// Called by the runtime when an order is booked and its delivery is not acked yet.
+    /// Runs after an order is committed and before its delivery is acked.
     pub(crate) fn between_commit_and_ack(&self, id: &str) {
         let booked = self.booked.fetch_add(1, Ordering::Relaxed) + 1;
         if self.crash_after.is_some_and(|after| after.get() == booked) {
-            self.screen.happened(
-                id,
-                "committed, and the process dies before the ack: start again without --crash-after",
-            );
+            self.screen.line(&format!(
+                "Crashing after committing order number {booked}, before its ack. Run again without --crash-after."
+            ));
             std::process::abort();
         }
         if self.lock_cuts().remove(id) {
             self.screen
-                .happened(id, "committed, and the connection breaks before the ack");
+                .happened(id, "committed; the connection breaks before the ack");
             self.broker.disconnect(QUEUE);
+            self.count("connections broken between COMMIT and ack", 1);
         }
     }
 
-    /// How often the broker handed a message out.
+    /// Returns the number of deliveries, including redeliveries.
     pub(crate) fn delivered(&self) -> u64 {
         self.count_log();
         self.delivered.load(Ordering::Relaxed)
     }
 
-    /// Adds up and empties the broker's log; only while the broker is idle.
+    /// Counts and clears the broker's log. The broker must be idle.
     fn count_log(&self) {
-        let deliveries = self
-            .broker
-            .settled()
+        let settled = self.broker.settled();
+        let lost = settled
+            .iter()
+            .filter(|settled| settled.effect == Effect::AckLost);
+        self.count("acks lost", lost.count());
+        let deliveries = settled
             .iter()
             .filter(|settled| {
                 settled.disposition == Disposition::Ack && settled.effect == Effect::Done
             })
-            // The last delivery of a copy, the one that is acked for good, carries their number.
+            // The delivery that is finally acked carries the number of deliveries of that copy.
             .map(|settled| u64::from(settled.delivery))
             .sum();
         self.delivered.fetch_add(deliveries, Ordering::Relaxed);
         self.broker.clear_log();
+    }
+
+    fn count(&self, fault: &'static str, times: usize) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        *counts.entry(fault).or_default() += times;
+    }
+
+    /// Returns how often each kind of fault happened. The broker must be idle.
+    pub(crate) fn counts(&self) -> BTreeMap<&'static str, usize> {
+        self.count_log();
+        self.counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     fn lock_cuts(&self) -> std::sync::MutexGuard<'_, HashSet<String>> {
@@ -137,7 +157,7 @@ impl Faults {
     }
 }
 
-/// Sends everything, no faster than it is processed.
+/// Publishes all lines, no faster than they are processed.
 pub(crate) async fn feed(
     orders: &mut Orders,
     before: &Ledger,
@@ -149,9 +169,10 @@ pub(crate) async fn feed(
     let mut last_two: [Option<Envelope>; 2] = [None, None];
     while let Some(line) = orders.next(before)? {
         if let Some(conflict) = &line.conflict {
-            // Whoever claims an id first decides what is booked under it, so the first line is let through first.
+            // The first message to claim an id wins, so let the earlier line finish first.
             broker.until_idle().await;
             screen.noted(conflict);
+            faults.count("ids reused with a different payload", 1);
         }
         let mut envelope = Envelope::new(line.payload)
             .message_type("OrderPlaced")

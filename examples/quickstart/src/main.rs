@@ -1,17 +1,18 @@
-//! Order events go through a broker that misbehaves into a SQLite file, and every order is booked once.
+//! Sends orders through an unreliable in-memory broker to a SQLite file, and books each order exactly once.
 //!
 //! ```text
-//! cargo run -p quickstart                          the orders that come with the example
-//! cargo run -p quickstart -- orders.ndjson         your own: one JSON object per line
-//! cargo run -p quickstart -- -                     from the standard input
-//! cargo run -p quickstart -- --crash-after 4       dies between COMMIT and ack of the 4th order
-//! cargo run -p quickstart -- --dashboard           then shows its dead letters on a page, to be replayed
+//! cargo run -p quickstart                          use the sample orders
+//! cargo run -p quickstart -- --verbose             show every delivery
+//! cargo run -p quickstart -- orders.ndjson         use your own orders, one JSON object per line
+//! cargo run -p quickstart -- -                     read orders from standard input
+//! cargo run -p quickstart -- --crash-after 4       crash between the COMMIT and the ack of the 4th order
+//! cargo run -p quickstart -- --dashboard           then open a dashboard for replaying the dead letters
 //! ```
 //!
-//! Start it twice, or after a crash: what was booked is reported as a duplicate, and the sum is right.
+//! If you run it again, even after a crash, the orders that were already booked are skipped as duplicates.
 //!
-//! What a service of your own needs is in this file: the message, the handler, the builder. The broker's
-//! misbehaviour is in `feed.rs`, the input in `orders.rs`, the output in `screen.rs`.
+//! This file has the parts that a real service needs: the message, the handler and the builder. `feed.rs` injects the
+//! faults, `orders.rs` reads the input, and `screen.rs` prints the output.
 
 mod dashboard;
 mod feed;
@@ -35,24 +36,24 @@ use crate::options::{Command, Options};
 use crate::orders::{Ledger, Orders};
 use crate::screen::Screen;
 
-/// The queue, and the name of the source that consumes it.
+/// The name of both the queue and the source that consumes it.
 const QUEUE: &str = "orders";
 
-/// The message, decoded from JSON. The other fields of a line are not looked at here.
+/// The message, decoded from JSON. Other fields are ignored.
 #[derive(Debug, serde::Deserialize)]
 struct OrderPlaced {
     account: String,
     amount_cents: i64,
 }
 
-/// `--dashboard` deploys a second version, so that there is something to replay.
+/// The handler's version. `--dashboard` runs the second one, so that replaying a dead letter succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
     First,
     WithRefunds,
 }
 
-/// Books an order once, however often it is delivered.
+/// Books an order. The inbox commits this once, no matter how often the order is delivered.
 #[inbox_handler(consumer = "billing")]
 async fn book(
     order: OrderPlaced,
@@ -61,7 +62,7 @@ async fn book(
     State(version): State<Version>,
 ) -> Result<(), HandlerError> {
     if order.amount_cents < 0 && version == Version::First {
-        return Err(HandlerError::reject("an order has no negative amount"));
+        return Err(HandlerError::reject("the amount must not be negative"));
     }
     sqlx::query("INSERT INTO ledger (order_id, account, amount_cents) VALUES (?, ?, ?)")
         .bind(id.as_str())
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return stopped(&format!("no runtime: {error}")),
+        Err(error) => return stopped(&format!("cannot start the tokio runtime: {error}")),
     };
     match runtime.block_on(run(&options)) {
         Ok(true) => ExitCode::SUCCESS,
@@ -104,29 +105,29 @@ fn stopped(problem: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Answers whether every order was booked once and every bad line kept.
+/// Returns `true` if every order was booked once and every invalid line became a dead letter.
 async fn run(options: &Options) -> Result<bool, String> {
-    // The input first: nothing is written when it is not there.
+    // Open the input first, so that a wrong path does not leave a database behind.
     let mut orders = Orders::open(options.input.as_deref())?;
     let pool = open(options).await?;
     let before = Ledger::read(&pool).await.map_err(|error| {
         format!(
-            "the table `ledger` of the database {} is not this example's: {error}\n  help: name another file with \
+            "the table `ledger` in {} was not created by this example: {error}\n  help: choose another file with \
              --database FILE",
             options.database.display()
         )
     })?;
     let screen = Screen::install(options.verbose);
-    screen.line(&format!("input     {}", orders.name()));
     screen.line(&format!(
-        "database  {} ({before})\n",
+        "Sending {} through an unreliable broker to {}{before}.\n",
+        orders.name(),
         options.database.display()
     ));
 
     let broker = MemoryBroker::new();
     let faults = Arc::new(Faults::new(broker.clone(), options.crash_after, screen));
     let (stop, _) = watch::channel(());
-    // Two instances of one service, as behind any queue: copies of a message can be in flight at the same time.
+    // Run two instances of the service, so that copies of a message can be in flight at the same time.
     let mut instances = Vec::new();
     for _ in 0..2 {
         let faults = Arc::clone(&faults);
@@ -157,21 +158,21 @@ async fn run(options: &Options) -> Result<bool, String> {
         instance.await.map_err(|error| error.to_string())?;
     }
     fed?;
-    let is_right = screen::summary(&pool, &orders, faults.delivered(), screen)
+    let is_right = screen::summary(&pool, &orders, &faults, screen)
         .await
         .map_err(|error| format!("database {}: {error}", options.database.display()))?;
     if options.dashboard {
-        let mended = Inbox::builder(pool.clone())
+        let fixed = Inbox::builder(pool.clone())
             .source(QUEUE, broker.queue(QUEUE))
             .register(book::handler())
             .state(Version::WithRefunds);
-        let shown = dashboard::show(mended, pool, &options.database, screen).await;
-        shown.map_err(|error| format!("the page cannot be shown: {error}"))?;
+        let shown = dashboard::show(fixed, pool, &options.database, screen).await;
+        shown.map_err(|error| format!("cannot serve the dashboard: {error}"))?;
     }
     Ok(is_right)
 }
 
-/// Opens the database, makes it if it is not there, and with it the application's own table.
+/// Opens or creates the database and its tables.
 async fn open(options: &Options) -> Result<SqlitePool, String> {
     let file = SqliteConnectOptions::new()
         .filename(&options.database)
@@ -183,21 +184,21 @@ async fn open(options: &Options) -> Result<SqlitePool, String> {
             .acquire_timeout(Duration::from_secs(10))
             .connect_with(file)
             .await?;
-        // No unique key on `order_id`, on purpose: nothing but the inbox prevents a second booking.
+        // `order_id` deliberately has no unique constraint, so only the inbox prevents a second row.
         sqlx::query(
             "CREATE TABLE IF NOT EXISTS ledger \
              (entry INTEGER PRIMARY KEY, order_id TEXT NOT NULL, account TEXT NOT NULL, amount_cents INTEGER NOT NULL)",
         )
         .execute(&pool)
         .await?;
-        // Several instances start on it, so once, here, instead of `.migrate_on_start()`.
+        // Migrate once for both instances. A single instance could use `.migrate_on_start()`.
         inbox_runtime::migrate(&pool).await?;
         Ok::<_, BoxError>(pool)
     };
     opened.await.map_err(|error| {
         format!(
-            "the database {} cannot be opened for writing: {error}\n  help: name a SQLite file in a folder that you \
-             may write to with --database FILE",
+            "cannot open the database {} for writing: {error}\n  help: choose a file in a writable directory \
+             with --database FILE",
             options.database.display()
         )
     })

@@ -1,23 +1,23 @@
-//! The command line.
+//! Command-line options.
 
 use std::ffi::{OsStr, OsString};
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 pub(crate) const HELP: &str = "\
-Delivers order events through a misbehaving broker in memory into a SQLite file, and books each order once.
+Sends orders through an unreliable in-memory broker to a SQLite file, and books each order exactly once.
 
 usage: quickstart [OPTIONS] [FILE]
 
-  FILE                one JSON object per line: {\"id\": text, \"account\": text, \"amount_cents\": whole number};
-                      `-` is the standard input (default: the file that comes with the example)
-  --database FILE     the SQLite file, made if it is not there (default: quickstart.db in the current folder)
-  --crash-after N     end the process, as a crash does, between COMMIT and ack of the Nth order that is booked
-  --dashboard         afterwards keep running, with a mended handler and a page that shows the dead letters
-  --verbose           show every message; without it the first ones
-  --help              this text
+  FILE                one JSON object per line: {\"id\": string, \"account\": string, \"amount_cents\": integer};
+                      `-` reads standard input (default: the sample orders)
+  --database FILE     the SQLite file, created if missing (default: quickstart.db)
+  --crash-after N     abort the process between the COMMIT and the ack of the Nth booked order
+  --dashboard         keep running afterward, with a fixed handler and a dashboard that shows the dead letters
+  --verbose           show every delivery, warning and invalid line
+  --help              show this text
 
-Exit status: 0 when every order was booked once and every bad line was kept, 1 when not, 2 when it could not run.";
+Exit status: 0 if every order was booked once and every invalid line was dead-lettered, 1 if not, 2 on other errors.";
 
 pub(crate) enum Command {
     Run(Options),
@@ -25,7 +25,7 @@ pub(crate) enum Command {
 }
 
 pub(crate) struct Options {
-    /// `None`: the file that comes with the example.
+    /// Defaults to the sample orders.
     pub(crate) input: Option<PathBuf>,
     pub(crate) database: PathBuf,
     pub(crate) crash_after: Option<NonZeroU64>,
@@ -61,7 +61,7 @@ impl Options {
                         .starts_with(b":")
                     {
                         return Err(format!(
-                            "--database {} is no file, and another start could not find it again",
+                            "--database {} is not a file; pass a path, so that the next run finds the same database",
                             options.database.display()
                         ));
                     }
@@ -71,7 +71,7 @@ impl Options {
                     let parsed = number.to_str().and_then(|number| number.parse().ok());
                     options.crash_after = Some(parsed.ok_or_else(|| {
                         format!(
-                            "--crash-after {} is not a whole number above 0",
+                            "--crash-after {} is not a positive integer",
                             number.display()
                         )
                     })?);
@@ -80,10 +80,13 @@ impl Options {
                     return Err(format!("unknown option `{option}`"));
                 }
                 _ if options.input.is_some() => {
-                    return Err(format!("a second input `{}`; give one", arg.display()));
+                    return Err(format!(
+                        "unexpected second input `{}`; pass only one file",
+                        arg.display()
+                    ));
                 }
                 _ if arg == OsStr::new("") => {
-                    return Err("the name of the input is empty".to_owned());
+                    return Err("the input file name is empty".to_owned());
                 }
                 _ => options.input = Some(arg.into()),
             }

@@ -1,4 +1,4 @@
-//! The input, line by line, and what must come of it: computed from the lines alone, without the inbox.
+//! Reads the input and computes the expected result independently of the inbox.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -16,52 +16,53 @@ use crate::OrderPlaced;
 
 const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/orders.ndjson");
 
-/// A longer line is a mistake rather than an order, and a broker would not take it.
+/// A longer line is probably a mistake, and a broker would reject it.
 const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// The lines of the input and what is known of them.
+/// The input, and the expected result of the lines read so far.
 pub(crate) struct Orders {
     name: String,
     reader: BufReader<Box<dyn Read>>,
     number: u64,
     blank: u64,
-    fates: HashMap<String, Fate>,
+    by_id: HashMap<String, Expected>,
     bad: Vec<Bad>,
 }
 
 /// One line to send.
 pub(crate) struct Line {
-    /// The id, where one can be read. The producer gives it to the broker as the message's id.
+    /// The message id, if the line has one.
     pub(crate) id: Option<String>,
     pub(crate) payload: Vec<u8>,
-    /// Why this line is not booked although its id is, or the other way round.
+    /// Explains the conflict if an earlier line used the same id with a different payload.
     pub(crate) conflict: Option<String>,
 }
 
-/// What must become of an id: its first line decides.
-struct Fate {
-    /// What is booked; `None`: a dead letter holds the id.
+/// The expected result for an id, which is decided by the first line that uses it.
+struct Expected {
+    /// The booked amount, or `None` if the message is a dead letter.
     amount: Option<i64>,
-    /// The line that decided; `None`: an earlier run did.
+    /// The first line with this id, or `None` if an earlier run processed it.
     line: Option<u64>,
     payload: u64,
 }
 
-/// A line that is no order.
+/// A line that is not a valid order.
 pub(crate) struct Bad {
     pub(crate) number: u64,
     pub(crate) why: String,
     pub(crate) payload: u64,
-    /// It must be among the dead letters; if not, its id was decided by another line.
+    /// Whether it must become a dead letter. A line that repeats an id is a duplicate instead.
     pub(crate) to_be_kept: bool,
 }
 
 impl Orders {
-    /// Opens a file, `-` for the standard input, or the file that comes with the example.
+    /// Opens a file, standard input (`-`), or by default the sample orders.
     pub(crate) fn open(path: Option<&Path>) -> Result<Self, String> {
+        let is_sample = path.is_none();
         let path = path.unwrap_or(Path::new(SHIPPED));
         let (name, reader): (_, Box<dyn Read>) = if path == Path::new("-") {
-            ("the standard input".to_owned(), Box::new(std::io::stdin()))
+            ("standard input".to_owned(), Box::new(std::io::stdin()))
         } else {
             let opened = File::open(path).and_then(|file| match file.metadata()?.is_dir() {
                 true => Err(std::io::ErrorKind::IsADirectory.into()),
@@ -69,19 +70,23 @@ impl Orders {
             });
             let file = opened.map_err(|error| {
                 format!(
-                    "the input {} cannot be opened: {error}\n  help: give a file with one JSON object per line, or `-` \
-                     for the standard input",
+                    "cannot open the input {}: {error}\n  help: pass a file with one JSON object per line, or `-` \
+                     for standard input",
                     path.display()
                 )
             })?;
-            (path.display().to_string(), Box::new(file))
+            let name = match is_sample {
+                true => "the sample orders".to_owned(),
+                false => path.display().to_string(),
+            };
+            (name, Box::new(file))
         };
         Ok(Self {
             name,
             reader: BufReader::new(reader),
             number: 0,
             blank: 0,
-            fates: HashMap::new(),
+            by_id: HashMap::new(),
             bad: Vec::new(),
         })
     }
@@ -102,25 +107,24 @@ impl Orders {
         &self.bad
     }
 
-    /// How many different orders must be in the ledger, and their sum.
+    /// Returns the number of distinct orders that the ledger must hold, and their total.
     pub(crate) fn expected(&self) -> (usize, i128) {
-        let amounts = self.fates.values().filter_map(|fate| fate.amount);
+        let amounts = self.by_id.values().filter_map(|expected| expected.amount);
         (amounts.clone().count(), amounts.map(i128::from).sum())
     }
 
-    /// Whether the input has this id.
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.fates.contains_key(id)
+        self.by_id.contains_key(id)
     }
 
-    /// The next line that is not blank.
+    /// Returns the next line that is not blank.
     pub(crate) fn next(&mut self, before: &Ledger) -> Result<Option<Line>, String> {
         loop {
             let mut line = Vec::new();
             let mut limited = (&mut self.reader).take(MAX_LINE_BYTES as u64 + 2);
             let read = limited.read_until(b'\n', &mut line).map_err(|error| {
                 format!(
-                    "{} cannot be read after line {}: {error}",
+                    "cannot read {} after line {}: {error}",
                     self.name, self.number
                 )
             })?;
@@ -134,7 +138,7 @@ impl Orders {
             if line.len() > MAX_LINE_BYTES {
                 return Err(format!(
                     "line {} of {} is longer than {MAX_LINE_BYTES} bytes: is it one JSON object per line?\n  help: split \
-                     or remove it; the lines before it are done, and starting again does not book them twice",
+                     or remove it; running again will not book the earlier lines twice",
                     self.number, self.name
                 ));
             }
@@ -151,31 +155,31 @@ impl Orders {
         let hash = hash(&payload);
         let mut conflict = None;
         let mut to_be_kept = true;
-        // An id that cannot be one is refused before anything is looked up under it.
+        // The inbox rejects an invalid id before it checks for duplicates.
         if let Some(id) = id.as_deref().filter(|id| MessageId::new(id).is_ok()) {
             let amount = order.as_ref().ok().map(|order| order.amount_cents);
-            match self.fates.entry(id.to_owned()) {
+            match self.by_id.entry(id.to_owned()) {
                 Entry::Occupied(known) => {
                     let known = known.get();
                     to_be_kept = false;
                     if known.payload != hash {
-                        conflict = Some(known.says(id));
+                        conflict = Some(known.describe(id));
                     }
                 }
                 Entry::Vacant(place) => {
-                    let (amount, line) = match before.fate(id) {
+                    let (amount, line) = match before.earlier_result(id) {
                         None => (amount, Some(self.number)),
                         Some(earlier) => (earlier, None),
                     };
-                    let fate = place.insert(Fate {
+                    let expected = place.insert(Expected {
                         amount,
                         line,
                         payload: hash,
                     });
                     if line.is_none() {
                         to_be_kept = false;
-                        if order.as_ref().ok().map(|order| order.amount_cents) != fate.amount {
-                            conflict = Some(fate.says(id));
+                        if order.as_ref().ok().map(|order| order.amount_cents) != expected.amount {
+                            conflict = Some(expected.describe(id));
                         }
                     }
                 }
@@ -193,25 +197,26 @@ impl Orders {
         Line {
             id,
             payload,
-            conflict: conflict.map(|why| format!("line {number} is another message under {why}")),
+            conflict: conflict
+                .map(|why| format!("line {number} has a different payload for {why}")),
         }
     }
 }
 
-impl Fate {
-    fn says(&self, id: &str) -> String {
+impl Expected {
+    fn describe(&self, id: &str) -> String {
         let by = match self.line {
             Some(line) => format!("of line {line}"),
             None => "of an earlier run".to_owned(),
         };
         match self.amount {
-            Some(amount) => format!("the id {id:?}: the {amount} cents {by} stand"),
-            None => format!("the id {id:?}, which the dead letter {by} holds"),
+            Some(amount) => format!("the id {id:?}, which keeps the {amount} cents {by}"),
+            None => format!("the id {id:?}, which belongs to the dead letter {by}"),
         }
     }
 }
 
-/// The id, if there is one, and the order or why it is none.
+/// Parses a line into its id and either the order or the reason why it is invalid.
 fn read(payload: &[u8]) -> (Option<String>, Result<OrderPlaced, String>) {
     let id = match serde_json::from_slice::<Value>(payload) {
         Err(error) => return (None, Err(format!("not JSON: {error}"))),
@@ -221,7 +226,7 @@ fn read(payload: &[u8]) -> (Option<String>, Result<OrderPlaced, String>) {
     let id = match id {
         None | Some(Value::Null) => return (None, Err("no field `id`".to_owned())),
         Some(Value::String(id)) => id,
-        Some(_) => return (None, Err("the field `id` is not text".to_owned())),
+        Some(_) => return (None, Err("the field `id` is not a string".to_owned())),
     };
     let order = MessageId::new(&id)
         .map_err(|problem| problem.to_string())
@@ -239,10 +244,10 @@ pub(crate) fn hash(payload: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// What the database held before this run.
+/// The contents of the database before this run.
 pub(crate) struct Ledger {
     booked: HashMap<String, i64>,
-    /// Ids that an open dead letter holds.
+    /// The ids of open dead letters.
     blocked: HashSet<String>,
 }
 
@@ -264,8 +269,8 @@ impl Ledger {
         })
     }
 
-    /// What an earlier run decided about an id: booked with an amount, or blocked by a dead letter.
-    fn fate(&self, id: &str) -> Option<Option<i64>> {
+    /// Returns `Some(Some(amount))` if an earlier run booked the id, and `Some(None)` if it dead-lettered it.
+    fn earlier_result(&self, id: &str) -> Option<Option<i64>> {
         match self.booked.get(id) {
             Some(amount) => Some(Some(*amount)),
             None => self.blocked.contains(id).then_some(None),
@@ -276,8 +281,8 @@ impl Ledger {
 impl fmt::Display for Ledger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.booked.len() {
-            0 => f.write_str("no orders yet"),
-            booked => write!(f, "{booked} orders from earlier runs"),
+            0 => Ok(()),
+            booked => write!(f, " (already booked: {booked})"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What is shown: the runtime's own events, one line each, and the table at the end.
+//! Prints the summary and, with `--verbose`, a trace of the runtime's events.
 
 use std::fmt::{self, Write as _};
 use std::io::Write as _;
@@ -11,25 +11,14 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use crate::feed::Faults;
 use crate::orders::{self, Orders};
 
-/// How many lines of detail are shown without `--verbose`.
-const DETAILS: u64 = 100;
-
-/// How many bad lines are listed.
+/// The maximum number of invalid lines that `--verbose` lists.
 const LISTED: usize = 20;
-
-/// Texts of the runtime about faults that this example makes itself, and shows itself.
-const EXPECTED: [&str; 4] = [
-    "kept as a dead letter",
-    "another payload under an id",
-    "the delivery was not settled",
-    "the source was lost",
-];
 
 pub(crate) struct Screen {
     verbose: bool,
-    details: AtomicU64,
     last_progress: Mutex<Instant>,
     processed: AtomicU64,
     duplicates: AtomicU64,
@@ -37,33 +26,32 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// Shows what the runtime reports from here on.
+    /// Installs the global `tracing` subscriber.
     pub(crate) fn install(verbose: bool) -> &'static Self {
         let screen: &Self = Box::leak(Box::new(Self {
             verbose,
-            details: AtomicU64::new(0),
             last_progress: Mutex::new(Instant::now()),
             processed: AtomicU64::new(0),
             duplicates: AtomicU64::new(0),
             failed: AtomicU64::new(0),
         }));
-        // Fails only when there is one already.
+        // This fails only if a subscriber is already installed.
         let _ = tracing::subscriber::set_global_default(Events(screen));
         screen
     }
 
-    /// Something to be seen in any case.
+    /// Prints a line, with or without `--verbose`.
     pub(crate) fn line(&self, text: &str) {
-        // A reader that went away (`| head`) is no reason to stop half-way.
+        // A closed pipe (`| head`) must not stop the run.
         let _ = writeln!(std::io::stdout(), "{text}");
     }
 
-    /// What the producer or the broker does with a message.
+    /// Traces an action of the producer or the broker.
     pub(crate) fn sent(&self, id: Option<&str>, what: &str) {
         self.detail(id.unwrap_or_default(), &format!("    {what}"));
     }
 
-    /// What happens to a message in the inbox.
+    /// Traces the outcome of a delivery.
     pub(crate) fn happened(&self, id: &str, what: &str) {
         self.detail(id, &format!("--> {what}"));
     }
@@ -73,14 +61,12 @@ impl Screen {
     }
 
     fn detail(&self, id: &str, what: &str) {
-        match self.details.fetch_add(1, Ordering::Relaxed) {
-            DETAILS if !self.verbose => self.line("... and so on; --verbose shows everything"),
-            DETAILS.. if !self.verbose => {}
-            _ => self.line(&format!("{:<10}{what}", name(id))),
+        if self.verbose {
+            self.line(&format!("{:<10}{what}", name(id)));
         }
     }
 
-    /// Now and then, how far it is.
+    /// Prints progress at most every five seconds.
     pub(crate) fn progress(&self, lines: u64) {
         let mut last = self
             .last_progress
@@ -96,7 +82,7 @@ impl Screen {
     }
 }
 
-/// An id to show: whatever it holds, it cannot steer the terminal or fill it.
+/// Escapes and truncates an id, so that it is safe to print to a terminal.
 fn name(id: &str) -> String {
     match id {
         "" => "(no id)".to_owned(),
@@ -104,7 +90,7 @@ fn name(id: &str) -> String {
     }
 }
 
-/// Hears the events of the runtime.
+/// A subscriber that counts and prints the runtime's events.
 struct Events(&'static Screen);
 
 impl Subscriber for Events {
@@ -120,18 +106,21 @@ impl Subscriber for Events {
         let counted = match fields.outcome.as_str() {
             "processed" => Some((&self.0.processed, "processed")),
             "duplicate" => Some((&self.0.duplicates, "duplicate")),
-            "dead_letter" => Some((&self.0.failed, "failed")),
+            "dead_letter" => Some((&self.0.failed, "dead letter")),
             _ => None,
         };
         if let Some((count, what)) = counted {
             count.fetch_add(1, Ordering::Relaxed);
             self.0.happened(&fields.message_id, what);
-        } else if *event.metadata().level() <= Level::WARN
-            && !EXPECTED.iter().any(|text| fields.message.starts_with(text))
-        {
+            return;
+        }
+        // The summary covers the injected faults and the invalid messages. Any other error is unexpected.
+        let (level, names) = (*event.metadata().level(), event.metadata().fields());
+        let is_unexpected = level == Level::ERROR && names.field("message_id").is_none();
+        if is_unexpected || (self.0.verbose && level <= Level::WARN) {
             let _ = writeln!(
                 std::io::stderr(),
-                "warning: {}{}",
+                "{level} {}{}",
                 fields.message,
                 fields.others
             );
@@ -172,45 +161,49 @@ impl Visit for Fields {
     }
 }
 
-/// Shows the table and answers whether it is as it must be.
+/// Prints the summary. Returns `true` if the ledger and the dead letters are as expected.
 pub(crate) async fn summary(
     pool: &SqlitePool,
     orders: &Orders,
-    delivered: u64,
+    faults: &Faults,
     screen: &Screen,
 ) -> Result<bool, sqlx::Error> {
-    let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
-    let (processed, duplicates, failed) = (
-        of(&screen.processed),
-        of(&screen.duplicates),
-        of(&screen.failed),
-    );
-    let taken_back = delivered.saturating_sub(processed + duplicates + failed);
-    let row = |name: &str, number: i128, what: &str| {
-        screen.line(&format!("{name:<12}{number:>12}  {what}"))
-    };
-    screen.line("");
-    row(
-        "delivered",
-        delivered.into(),
-        "messages handed out by the broker, all copies and repetitions",
-    );
-    row("processed", processed.into(), "booked");
-    row(
-        "duplicates",
-        duplicates.into(),
-        "known already: not booked again",
-    );
-    row("failed", failed.into(), "no orders: kept as dead letters");
-    if orders.blank() > 0 {
-        row("blank lines", orders.blank().into(), "skipped");
+    let delivered = faults.delivered();
+    if delivered == 0 {
+        screen.line("The input is empty.");
+        return Ok(true);
     }
-    if taken_back > 0 {
+    let row = |count: u64, label: &str| {
+        if count > 0 {
+            screen.line(&format!("{count:>6}  {label}"));
+        }
+    };
+    if screen.verbose {
+        screen.line("");
+    }
+    screen.line("What went wrong:");
+    for (fault, count) in faults.counts() {
+        row(count as u64, fault);
+    }
+    row(orders.bad().len() as u64, "invalid orders");
+
+    let [processed, duplicates, failed] = [&screen.processed, &screen.duplicates, &screen.failed]
+        .map(|count| count.load(Ordering::Relaxed));
+    // The broker also counts deliveries that it revoked before the inbox had started on them.
+    let handled = processed + duplicates + failed;
+    screen.line(&format!("\nThe inbox handled {handled} deliveries:"));
+    row(processed, "booked");
+    row(duplicates, "skipped as duplicates");
+    row(
+        failed,
+        "stored as dead letters (invalid orders and their copies)",
+    );
+    if screen.verbose {
         row(
-            "taken back",
-            taken_back.into(),
-            "by the broker, before they were looked at; they came again",
+            delivered.saturating_sub(handled),
+            "more were revoked by the broker and redelivered",
         );
+        row(orders.blank(), "blank lines were ignored");
     }
     let all_kept = bad_lines(pool, orders, screen).await?;
 
@@ -223,28 +216,25 @@ pub(crate) async fn summary(
         .filter(|(id, _)| orders.has(id))
         .map(|(_, amount)| i128::from(*amount))
         .sum();
-    screen.line("");
-    row("ledger sum", sum, "cents, in the database");
-    row(
-        "expected",
-        expected,
-        &format!("cents, from the input: {count} different orders"),
-    );
-    if sum != expected {
-        screen.line("\nTHE LEDGER IS WRONG: an order was booked twice or not at all.");
+    screen.line(&format!(
+        "\nFinal balance: {sum} cents. Expected: {expected} cents."
+    ));
+    if sum == expected {
+        screen.line(&format!(
+            "Every valid order ({count} in total) is booked exactly once."
+        ));
+    } else {
+        screen.line("THE BALANCE IS WRONG: an order was booked twice or not at all.");
     }
-    if delivered == 0 {
-        screen.line("\nThe input holds no lines.");
-    }
-    if sum == expected && processed > 0 {
+    if sum == expected && processed > 0 && !screen.verbose {
         screen.line(
-            "\nStart it again on the same database: every order is a duplicate, and the sum stays.",
+            "\nRun it again: the balance stays the same. Add `-- --verbose` to see every delivery.",
         );
     }
     Ok(sum == expected && all_kept)
 }
 
-/// Lists the lines that are no orders, and answers whether all of them were kept.
+/// Returns `true` if no invalid line is missing from the dead letters. `--verbose` also lists them.
 async fn bad_lines(
     pool: &SqlitePool,
     orders: &Orders,
@@ -262,29 +252,32 @@ async fn bad_lines(
         .map(|(reason, payload)| (orders::hash(&payload), reason))
         .collect();
     let mut all_kept = true;
-    screen.line("\nbad lines, as they are in the table inbox_dead_letters (without an id, each delivery has a row):");
+    if screen.verbose {
+        screen.line("\nInvalid lines, with their reasons in the table inbox_dead_letters:");
+    }
     for (place, bad) in orders.bad().iter().enumerate() {
         let reason = match kept.get(&bad.payload) {
             Some(reason) => reason.as_str(),
             None if bad.to_be_kept => {
                 all_kept = false;
-                "NOT KEPT"
+                "MISSING"
             }
-            // Its id was decided by an earlier line, so it was a duplicate.
+            // An earlier line had the same id.
             None => "duplicate",
         };
-        if place < LISTED {
+        if screen.verbose && place < LISTED {
             screen.line(&format!(
                 "  line {:<6} {reason:<12} {}",
                 bad.number, bad.why
             ));
         }
     }
-    if orders.bad().len() > LISTED {
+    if screen.verbose && orders.bad().len() > LISTED {
         screen.line(&format!("  and {} more", orders.bad().len() - LISTED));
     }
     if !all_kept {
-        screen.line("\nA BAD LINE IS MISSING among the dead letters.");
+        screen
+            .line("\nAN INVALID LINE IS MISSING from the dead letters. Use --verbose to list it.");
     }
     Ok(all_kept)
 }

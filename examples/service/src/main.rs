@@ -1,4 +1,4 @@
-//! The README's example: a service on PostgreSQL and RabbitMQ, to be copied. `send-order` is its producer.
+//! The README's example: a service on PostgreSQL and RabbitMQ that you can copy. `send-order` is its producer.
 
 use std::env;
 

@@ -1,4 +1,4 @@
-//! The example is what README and guide show, and does what they say.
+//! Checks that the README and the guide show this example's code, and that it behaves as they describe.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! The table of invoices: made, shown as it fills, and checked.
+//! Creates, prints and checks the invoices table.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,7 @@ impl Books {
             .create_if_missing(true)
             .journal_mode(SqliteJournalMode::Wal);
         let pool = SqlitePool::connect_with(options).await?;
-        // No unique key, on purpose: nothing but the inbox prevents a second row.
+        // The table deliberately has no unique constraint, so only the inbox prevents a second row.
         sqlx::query(
             "CREATE TABLE IF NOT EXISTS invoices (customer TEXT, number INTEGER, amount INTEGER)",
         )
@@ -31,7 +31,7 @@ impl Books {
         Ok(Self { pool, shown: 0 })
     }
 
-    /// Shows the next invoices as they are committed, in a column for each customer.
+    /// Prints the next `count` invoices as they are committed, with one column per customer.
     pub(crate) async fn watch(&mut self, count: i64) -> Result<(), BoxError> {
         let last = self.shown + count;
         while self.shown < last {
@@ -55,7 +55,7 @@ impl Books {
         Ok(())
     }
 
-    /// Each customer must have three invoices and then three corrections, in order, and all must add up to `total`.
+    /// Checks that each customer has three invoices and then three corrections, in order, and that all sum to `total`.
     pub(crate) async fn check(&self, total: i64) -> Result<(), BoxError> {
         let mut billed = 0;
         for customer in CUSTOMERS {
@@ -75,7 +75,7 @@ impl Books {
             return Err(format!("{billed} EUR were billed instead of {total}").into());
         }
         println!(
-            "\nChecked: each order was billed once and replayed once, in its customer's order; {total} EUR in all."
+            "\nChecked: each order was billed once and replayed once, in order per customer. Total: {total} EUR."
         );
         Ok(())
     }

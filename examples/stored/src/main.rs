@@ -1,10 +1,10 @@
-//! A bad week of a slow service that stores its messages first: a crash, a dead head, a wrong tax rate.
+//! A bad week for a slow service in stored mode: a crash, a blocked ordering key, and a wrong tax rate.
 //!
 //! ```text
 //! cargo run -p stored
 //! ```
 //!
-//! The service is in `service.rs`. This file is what happens to it, and what its operator does.
+//! The service is in `service.rs`. This file simulates the incidents and the operator's responses.
 
 mod books;
 mod service;
@@ -30,10 +30,10 @@ const WITH_AUSTRIA: Rates = &[("DE", 16), ("AT", 20)];
 const HASTY_FIX: Rates = &[("DE", 19), ("AU", 20)];
 const RIGHT: Rates = &[("DE", 19), ("AT", 20)];
 
-/// Set for the process that will be killed: the path of the database.
+/// Holds the database path in the child process that will be killed.
 const CHILD: &str = "STORED_EXAMPLE_CHILD";
 
-/// After this time something is wrong, and either process gives up.
+/// Both processes fail if they run longer than this.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::main]
@@ -51,12 +51,12 @@ async fn week() -> Result<(), BoxError> {
     let admin = Admin::open(books.pool.clone(), &Tables::default()).await?;
 
     crash(&mut books, &file).await?;
-    dead_head(&mut books, &admin).await?;
+    blocked_key(&mut books, &admin).await?;
     replay(&mut books, &admin).await?;
     books.check(8 * 119 + 120).await
 }
 
-/// The child process. Its broker dies with it, so only the database can know of the orders afterwards.
+/// Runs in the child process. Its in-memory broker dies with it, so the orders survive only in the database.
 async fn receive_orders(file: &Path) -> Result<(), BoxError> {
     let broker = MemoryBroker::new();
     for number in 1..=3 {
@@ -75,7 +75,7 @@ async fn receive_orders(file: &Path) -> Result<(), BoxError> {
         .await?;
     run_during(inbox, async {
         broker.until_idle().await;
-        println!("All nine are stored and acked. The handler takes its time:");
+        println!("All nine orders are stored and acked. The slow handler starts writing invoices:");
         std::future::pending().await
     })
     .await
@@ -102,9 +102,9 @@ async fn crash(books: &mut Books, file: &Path) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn dead_head(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
+async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
     println!(
-        "\nTuesday: a new process goes on. The interrupted order comes back when its lease is over."
+        "\nTuesday: a new process takes over. The interrupted order is retried when its lease expires."
     );
     let inbox = release(&books.pool, FIRST).build().await?;
     let blocked = run_during(inbox, async {
@@ -123,20 +123,26 @@ async fn dead_head(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxEr
         }
     })
     .await?;
-    let letter = blocked.dead_letter.ok_or("the head has no dead letter")?;
+    let letter = blocked
+        .dead_letter
+        .ok_or("the blocking message has no dead letter")?;
     println!(
-        "Customer {} is stopped at {} ({}), with {} more waiting.",
+        "Customer {} is blocked at {} ({}), with {} more waiting.",
         blocked.ordering_key, blocked.message_id, letter.failure, blocked.waiting
     );
 
-    println!("\nWednesday: a release knows Austria, and the operator resumes that customer.");
+    println!(
+        "\nWednesday: a new release adds Austria's tax rate, and the operator unblocks that customer."
+    );
     let inbox = release(&books.pool, WITH_AUSTRIA).build().await?;
     admin.messages().resume(blocked.head, "grace").await?;
     run_during(inbox, books.watch(2)).await
 }
 
 async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
-    println!("\nThursday: Germany's rate is 19 %, not 16. A dry run runs a fix and rolls it back.");
+    println!(
+        "\nThursday: Germany's rate is 19%, not 16%. A dry run tests each fix and rolls it back."
+    );
     let orders = Filter::new().consumer("invoices");
     let inbox = release(&books.pool, HASTY_FIX).build().await?;
     println!("The first fix: {}", inbox.dry_run(&orders, |_| {}).await?);
@@ -154,18 +160,18 @@ async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError
     );
     run_during(inbox, books.watch(9)).await?;
     println!(
-        "Once more, by mistake: {}.",
+        "The same replay again, by mistake: {}.",
         admin.messages().replay(&orders, request, |_| {}).await?
     );
     Ok(())
 }
 
-/// Runs the inbox until `scene` is over, and shuts it down.
+/// Runs the inbox until `scene` finishes, then shuts it down.
 async fn run_during<T>(
     inbox: Inbox<Sqlite>,
     scene: impl Future<Output = Result<T, BoxError>>,
 ) -> Result<T, BoxError> {
-    let mut result = Err("the inbox stopped by itself".into());
+    let mut result = Err("the inbox stopped unexpectedly".into());
     inbox.run_until(async { result = scene.await }).await;
     result
 }

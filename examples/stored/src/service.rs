@@ -1,14 +1,14 @@
-//! What a service of your own needs: the message, the handler, the builder.
+//! The parts that a real service needs: the message, the handler and the builder.
 
 use std::time::Duration;
 
 use inbox_runtime::{HandlerError, Inbox, InboxBuilder, State, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 
-/// How long an invoice takes. With a longer `timeout` it could be minutes, since its message is acked already.
+/// The time to render an invoice. The message is already acked, so with a longer `timeout` this could be minutes.
 pub(crate) const RENDERING: Duration = Duration::from_millis(120);
 
-/// The tax of each country in percent: what differs between the releases of this service.
+/// The tax rate of each country, in percent. The releases of this service differ only in these rates.
 pub(crate) type Rates = &'static [(&'static str, i64)];
 
 #[derive(serde::Deserialize)]
@@ -19,7 +19,7 @@ struct Order {
     net: i64,
 }
 
-/// Writes the invoices of each customer in the order in which they came.
+/// Writes each customer's invoices in the order in which the messages arrived.
 #[inbox_handler(
     consumer = "invoices",
     mode = "stored",
@@ -37,7 +37,7 @@ async fn invoice(
             order.country
         )));
     };
-    // A replay does not undo the first run, so the handler bills only what is still open.
+    // A replay does not undo the first run, so bill only the difference.
     sqlx::query(
         "INSERT INTO invoices (customer, number, amount)
          SELECT ?1, ?2, ?3 - coalesce(sum(amount), 0) FROM invoices WHERE customer = ?1 AND number = ?2",
@@ -51,11 +51,11 @@ async fn invoice(
     Ok(())
 }
 
-/// The service with these rates. Without a source it works off what is stored.
+/// Configures the service with these rates. Without a source, it processes only messages that are already stored.
 pub(crate) fn release(pool: &SqlitePool, rates: Rates) -> InboxBuilder<Sqlite> {
     Inbox::builder(pool.clone())
         .register(invoice::handler())
         .state(rates)
-        // How soon the message of a process that died is taken over. The default is 30 s.
+        // The time after which another process takes over a crashed process's message. Defaults to 30 seconds.
         .lease(Duration::from_secs(1))
 }

@@ -1,4 +1,4 @@
-//! A bank reports payments by webhook: send the README's `curl` line as often as you like, and it is booked once.
+//! Receives a bank's payment webhooks. Run the README's `curl` command repeatedly, and the payment is booked once.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 
 const ADDRESS: &str = "127.0.0.1:3000";
 
-/// Sign a body of your own with `printf %s "$body" | openssl dgst -sha256 -hmac example-secret`.
+/// To sign another body, run `printf %s "$body" | openssl dgst -sha256 -hmac example-secret`.
 const SECRET: &str = "example-secret";
 
 #[derive(serde::Deserialize)]
@@ -23,7 +23,7 @@ struct Payment {
     cents: i64,
 }
 
-/// The id is taken from the body, since this bank signs nothing else.
+/// Books a payment. The id comes from the body, because this bank signs only the body.
 #[inbox_handler(consumer = "bookings", id = "payload:/id", mode = "stored")]
 async fn book(payment: Payment, tx: &mut Tx<Sqlite>) -> Result<(), sqlx::Error> {
     sqlx::query("INSERT INTO bookings (account, cents) VALUES (?, ?)")
@@ -44,7 +44,7 @@ async fn run(
     let inbox = Inbox::builder(pool.clone())
         .source("bank", bank.clone())
         .register(book::handler())
-        // Senders let people resend an event for up to 30 days.
+        // Webhook providers let their users resend an event for up to 30 days.
         .retention(Duration::from_hours(31 * 24))
         .migrate_on_start()
         .build()
@@ -55,13 +55,13 @@ async fn run(
     Ok(())
 }
 
-async fn open_books(folder: &Path) -> Result<SqlitePool, sqlx::Error> {
+async fn open_database(folder: &Path) -> Result<SqlitePool, sqlx::Error> {
     let options = SqliteConnectOptions::new()
         .filename(folder.join("books.db"))
         .create_if_missing(true)
         .journal_mode(SqliteJournalMode::Wal);
     let pool = SqlitePool::connect_with(options).await?;
-    // No unique key, on purpose: nothing but the inbox prevents a second row.
+    // The table deliberately has no unique constraint, so only the inbox prevents a second row.
     sqlx::query("CREATE TABLE bookings (account TEXT, cents INTEGER)")
         .execute(&pool)
         .await?;
@@ -77,14 +77,14 @@ async fn bookings(pool: &SqlitePool) -> Result<Vec<(String, i64)>, sqlx::Error> 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let folder = tempfile::tempdir()?;
-    let pool = open_books(folder.path()).await?;
+    let pool = open_database(folder.path()).await?;
     let listener = TcpListener::bind(ADDRESS)
         .await
         .map_err(|error| format!("cannot listen on {ADDRESS}: {error}"))?;
     println!(
-        "listening on http://{ADDRESS}/bank; send the README's `curl` line twice, then press Ctrl-C"
+        "listening on http://{ADDRESS}/bank; run the README's `curl` command twice, then press Ctrl-C"
     );
     run(&pool, listener, inbox_runtime::shutdown_signal()).await?;
-    println!("\nin the books: {:?}", bookings(&pool).await?);
+    println!("\nbookings: {:?}", bookings(&pool).await?);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The README's line does what it says.
+//! Runs the README's `curl` command.
 
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -12,7 +12,7 @@ async fn the_curl_line_of_the_readme_sent_twice_books_once() -> Result<(), BoxEr
     let (line, _) = rest.split_once("\n```").unwrap();
 
     let folder = tempfile::tempdir()?;
-    let pool = open_books(folder.path()).await?;
+    let pool = open_database(folder.path()).await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     // The README's port may be taken, and on a busy machine the first request may be too early.
     let line = format!(

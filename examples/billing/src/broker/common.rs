@@ -1,34 +1,34 @@
-//! What the example needs of a broker.
+//! The example's interface to a broker.
 
 use async_trait::async_trait;
 use inbox_runtime::InboxBuilder;
 use inbox_runtime::adapter::Source;
 use sqlx::Postgres;
 
-/// The queues, topics or subjects of this example. They are the names of its sources too.
+/// The names of the example's queues, topics or subjects, which are also the names of its sources.
 pub(crate) const ORDERS: &str = "inbox-example.orders";
 pub(crate) const CHARGES: &str = "inbox-example.charges";
 
-/// The consumer of a stream, or the group of a topic.
+/// The name of the stream's consumer or the consumer group.
 pub(super) const CONSUMER: &str = "billing";
 
 pub(super) type Builder = InboxBuilder<Postgres>;
 
 #[async_trait(?Send)]
 pub(crate) trait Broker {
-    /// Consumes these queues, topics or streams, and makes those that are missing.
+    /// Adds these queues, topics or streams as sources, and creates any that are missing.
     async fn sources(&self, inbox: Builder, names: &[&str]) -> Result<Builder, String>;
 
-    /// Sends the outbox to this broker.
+    /// Adds a relay that publishes the outbox to this broker.
     fn relay(&self, inbox: Builder) -> Result<Builder, String>;
 
-    /// What its publisher calls a queue.
+    /// Returns the publisher's destination for a queue.
     async fn destination(&self, name: &str) -> Result<String, String> {
         Ok(name.to_owned())
     }
 }
 
-/// An address that can never work is not tried again and again.
+/// Fails immediately for an invalid address, instead of retrying it.
 pub(super) fn works(source: &impl Source, variable: &str) -> Result<(), String> {
     match source.problems().first() {
         Some(problem) => Err(format!("{variable}: {problem}")),

@@ -1,4 +1,4 @@
-//! The messages in a topic of Kafka, whose client is a library in C: nobody builds it who does not want it.
+//! Runs the example on Kafka. This is an optional feature, because the client builds a C library.
 
 use async_trait::async_trait;
 use inbox_runtime::BoxError;
@@ -18,7 +18,7 @@ impl Broker for OnKafka {
     async fn sources(&self, mut inbox: Builder, names: &[&str]) -> Result<Builder, String> {
         let brokers = brokers()?;
         for &name in names {
-            // So soon the others take over from a consumer that was killed; Kafka's own default is 45 s.
+            // The time after which other consumers take over from a killed one. Kafka's default is 45 seconds.
             let topic = Kafka::new(brokers.as_str())
                 .topic(name)
                 .group(format!("{CONSUMER}.{name}"))
@@ -26,7 +26,7 @@ impl Broker for OnKafka {
             works(&topic, "KAFKA_BROKERS")?;
             make_topic(&brokers, name)
                 .await
-                .map_err(|error| format!("the topic `{name}` was not made: {error}"))?;
+                .map_err(|error| format!("cannot create the topic `{name}`: {error}"))?;
             inbox = inbox.source(name, topic);
         }
         Ok(inbox)
@@ -43,7 +43,7 @@ fn brokers() -> Result<String, String> {
     environment("KAFKA_BROKERS", "localhost:9092")
 }
 
-/// With as many partitions as two processes of the example can share.
+/// Creates a topic with enough partitions for two processes.
 async fn make_topic(brokers: &str, name: &str) -> Result<(), BoxError> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers);

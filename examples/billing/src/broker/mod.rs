@@ -1,4 +1,4 @@
-//! The brokers that the example runs on, chosen by one switch. Nothing else of it knows which one it is.
+//! The brokers that the example supports. The rest of the example does not depend on the choice.
 
 mod common;
 #[cfg(feature = "kafka")]
@@ -12,14 +12,14 @@ mod webhooks;
 
 pub(crate) use common::{Broker, CHARGES, ORDERS};
 
-/// What `--broker` takes.
+/// The help text for `--broker`.
 pub(crate) const NAMES: &str = "\
 --broker rabbitmq   at AMQP_URL; the default
 --broker kafka      at KAFKA_BROKERS; build with --features kafka
 --broker nats       at NATS_URL
 --broker redis      at REDIS_URL
 --broker sqs        an emulator at SQS_ENDPOINT; build with --features sqs
---broker webhooks   none: requests to WEBHOOK_ADDRESS, signed with WEBHOOK_SECRET
+--broker webhooks   no broker; HTTP requests to WEBHOOK_ADDRESS, signed with WEBHOOK_SECRET
 ";
 
 pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
@@ -32,6 +32,8 @@ pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
         #[cfg(feature = "sqs")]
         "sqs" => Ok(&sqs::OnSqs),
         "webhooks" => Ok(&webhooks::OnWebhooks),
-        other => Err(format!("`{other}` is no broker of this build\n\n{NAMES}")),
+        other => Err(format!(
+            "the broker `{other}` is unknown or not enabled in this build\n\n{NAMES}"
+        )),
     }
 }

@@ -1,4 +1,4 @@
-//! The messages in a stream of NATS JetStream.
+//! Runs the example on NATS JetStream.
 
 use async_trait::async_trait;
 use inbox_runtime::BoxError;
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::common::{Broker, Builder, CONSUMER, works};
 use crate::environment;
 
-/// How long JetStream keeps a message: no longer than the inbox remembers its id.
+/// How long JetStream keeps a message. This must not exceed the inbox's retention.
 const KEPT_FOR_HOURS: u64 = 24;
 
 pub(super) struct OnNats;
@@ -25,7 +25,7 @@ impl Broker for OnNats {
             works(&stream, "NATS_URL")?;
             make_stream(&url, &name, subject)
                 .await
-                .map_err(|error| format!("the stream `{name}` was not made: {error}"))?;
+                .map_err(|error| format!("cannot create the stream `{name}`: {error}"))?;
             inbox = inbox.source(subject, stream);
         }
         Ok(inbox)
@@ -42,11 +42,11 @@ fn nats_url() -> Result<String, String> {
     environment("NATS_URL", "nats://localhost:4222")
 }
 
-/// A stream belongs to those who run the server, and most of them have a tool for it; here it is one request.
+/// Creates a stream. In production, the server's operators would usually do this.
 async fn make_stream(url: &str, name: &str, subject: &str) -> Result<(), BoxError> {
     let server: async_nats::ServerAddr = url.parse()?;
     let mut options = async_nats::ConnectOptions::new();
-    // The client itself does not look for them in the URL.
+    // The client does not read credentials from the URL.
     if let (Some(user), Some(password)) = (server.username(), server.password()) {
         options = options.user_and_password(user.to_owned(), password.to_owned());
     }
@@ -59,7 +59,7 @@ async fn make_stream(url: &str, name: &str, subject: &str) -> Result<(), BoxErro
         "num_replicas": 1,
         "max_age": KEPT_FOR_HOURS * 3_600 * 1_000_000_000,
     });
-    // The same settings again are no error.
+    // Creating a stream again with the same settings succeeds.
     let subject = format!("$JS.API.STREAM.CREATE.{name}");
     let answer = client.request(subject, stream.to_string().into()).await?;
     let answer: serde_json::Value = serde_json::from_slice(&answer.payload)?;

@@ -1,4 +1,4 @@
-//! The messages in a queue of RabbitMQ.
+//! Runs the example on RabbitMQ.
 
 use async_trait::async_trait;
 use inbox_runtime::brokers::{QueueKind, RabbitMq};

@@ -1,4 +1,4 @@
-//! The messages in a stream of Redis.
+//! Runs the example on Redis Streams.
 
 use async_trait::async_trait;
 use inbox_runtime::brokers::Redis;

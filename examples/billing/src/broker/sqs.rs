@@ -1,4 +1,4 @@
-//! The messages in a queue of an emulator of SQS, so that the example needs no account.
+//! Runs the example on an SQS emulator, so that it needs no AWS account.
 
 use async_trait::async_trait;
 use aws_sdk_sqs::config::{Credentials, Region};
@@ -30,7 +30,7 @@ impl Broker for OnSqs {
     }
 }
 
-/// For AWS itself this is `Client::new(&aws_config::load_from_env().await)`.
+/// For real SQS, use `Client::new(&aws_config::load_from_env().await)`.
 fn client() -> Result<Client, String> {
     let config = Config::builder()
         .behavior_version_latest()
@@ -41,13 +41,13 @@ fn client() -> Result<Client, String> {
     Ok(Client::from_conf(config.build()))
 }
 
-/// Also returns the URL of one that exists.
+/// Creates the queue if it is missing, and returns its URL.
 async fn make_queue(name: &str) -> Result<String, String> {
     let (client, name) = (client()?, name.replace('.', "-"));
     let request = client.create_queue().queue_name(&name);
-    // So soon the messages of a consumer that was killed come again; SQS's own default is 30 s.
+    // The time after which a killed consumer's messages are redelivered. SQS's default is 30 seconds.
     let request = request.attributes(QueueAttributeName::VisibilityTimeout, "6");
     let made = request.send().await.map_err(DisplayErrorContext);
-    let made = made.map_err(|error| format!("the queue `{name}` was not made: {error}"))?;
+    let made = made.map_err(|error| format!("cannot create the queue `{name}`: {error}"))?;
     Ok(made.queue_url.unwrap_or_default())
 }

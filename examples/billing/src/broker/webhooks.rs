@@ -1,4 +1,4 @@
-//! The messages as signed requests, without a broker: the relay posts them, and a 2xx is its confirm.
+//! Runs the example without a broker. The relay posts signed requests, and a 2xx response confirms each one.
 
 use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
@@ -46,7 +46,7 @@ impl Broker for OnWebhooks {
     fn relay(&self, inbox: Builder) -> Result<Builder, String> {
         let key = BASE64_STANDARD
             .decode(secret()?.trim_start_matches("whsec_"))
-            .map_err(|_| "WEBHOOK_SECRET is not `whsec_` and base64")?;
+            .map_err(|_| "WEBHOOK_SECRET must be `whsec_` followed by base64")?;
         let client = Client::builder(TokioExecutor::new()).build_http();
         Ok(inbox.relay(Sender { client, key }))
     }
@@ -64,7 +64,7 @@ fn secret() -> Result<String, String> {
     environment("WEBHOOK_SECRET", "whsec_$(openssl rand -base64 24)")
 }
 
-/// The other company's side, as <https://www.standardwebhooks.com> describes it.
+/// The sender's side, as specified by <https://www.standardwebhooks.com>.
 struct Sender {
     client: Client<HttpConnector, Body>,
     key: Vec<u8>,

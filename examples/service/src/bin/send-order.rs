@@ -1,4 +1,4 @@
-//! The producer: sends one order under the id that it is given.
+//! The producer. Sends one order, with the message id given on the command line.
 
 use std::env;
 
