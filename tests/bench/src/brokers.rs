@@ -1,4 +1,4 @@
-//! From a broker into PostgreSQL: messages that lie there, durable, are consumed until all are acked.
+//! Measures how fast a durable backlog is consumed from a broker into PostgreSQL.
 
 mod kafka;
 mod lag;
@@ -40,32 +40,32 @@ use crate::{Result, by_hand, framework};
 
 const WORKERS: usize = 4;
 
-/// The same for all: twice what shared transactions can have in work.
+/// Twice the number of messages that shared transactions can have in flight. All variants use it.
 const PREFETCH: usize = 2 * WORKERS * framework::SHARED;
 
-/// How many messages of a publisher can be on their way.
+/// The maximum number of unconfirmed publishes.
 const PUBLISHED_AT_ONCE: usize = 32;
 
-/// A broker, and a place for the messages of one run.
+/// A broker, and the queue, topic or stream of one run.
 pub(crate) trait Broker: Sized {
-    /// What the messages come from.
+    /// Describes the source in the table's title.
     const PLACE: &'static str;
-    /// The name of the consumer written by hand.
+    /// The name of the hand-written consumer.
     const BY_HAND: &'static str;
 
-    /// The place for the framework.
+    /// The framework's source for this queue.
     type Source: Source;
 
-    /// The server that `tests/bench/run` has started.
+    /// Connects to the server that `tests/bench/run` started.
     async fn connect() -> Result<Self>;
 
-    /// A new place with these messages, all of them confirmed.
+    /// Creates a new queue, publishes the messages and waits for their confirms.
     async fn fill(&mut self, work: &Work) -> Result<()>;
 
     fn source(&self) -> Self::Source;
 
-    /// The consumer written by hand: each worker takes a delivery, processes it in a transaction of the pool, and acks.
-    /// Until it is told that all is done.
+    /// Runs the hand-written consumer until the run ends. Each worker takes a delivery, processes it in a transaction
+    /// from the pool, and acks it.
     async fn consume(
         &self,
         pool: &PgPool,
@@ -73,14 +73,14 @@ pub(crate) trait Broker: Sized {
         done: oneshot::Receiver<()>,
     ) -> Result<()>;
 
-    /// Nothing is left, also not what came back when the consumer went.
+    /// Checks that no message is left, including messages requeued when the consumer disconnected.
     async fn check_empty(&mut self) -> Result<()>;
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Variant {
     ByHand,
-    /// With so many workers, and so many messages in a transaction.
+    /// The number of workers, and of messages per transaction.
     Framework(usize, usize),
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn table<B: Broker>(database: &mut Database, options: &Options)
         ),
         (
             Variant::Framework(4 * WORKERS, 1),
-            "framework, the same with 16 workers",
+            "framework, one message per transaction, 16 workers",
         ),
         (
             Variant::Framework(WORKERS, framework::SHARED),
@@ -118,7 +118,7 @@ pub(crate) async fn table<B: Broker>(database: &mut Database, options: &Options)
     .await
 }
 
-/// One variant over a new place and empty tables; both are checked.
+/// Runs one variant on a new queue and empty tables, then checks both.
 async fn run<B: Broker>(
     broker: &mut B,
     database: &mut Database,
@@ -134,7 +134,7 @@ async fn run<B: Broker>(
     let server = database.server();
     let acks = Arc::new(Acks::of(messages));
     let (stop, done) = oneshot::channel();
-    // From the first ack on: how long it takes to join a group is the broker's matter.
+    // Start at the first ack, because the time to join a group depends only on the broker.
     let timing = async {
         acks.first().await;
         let stopwatch = Stopwatch::start(Some(server))?;
@@ -158,7 +158,7 @@ async fn run<B: Broker>(
                 let stopped = async {
                     let _ = done.await;
                 };
-                // As an application would: on the runtime's own threads.
+                // Run on the runtime's worker threads, as an application would.
                 tokio::spawn(inbox.run_until(stopped)).await?;
                 Ok(())
             }
@@ -181,7 +181,7 @@ async fn process(pool: &PgPool, id: &str, payload: &[u8]) -> Result<()> {
     by_hand::process(pool, id, &order).await
 }
 
-/// Publishes all of them, confirmed.
+/// Publishes all messages and waits for their confirms.
 async fn publish(
     publisher: &impl Publisher,
     destination: &str,
@@ -195,7 +195,7 @@ async fn publish(
     Ok(())
 }
 
-/// Until all is done, or a worker ends before.
+/// Waits until the run is done or a worker exits early.
 async fn until(done: oneshot::Receiver<()>, workers: &mut JoinSet<Result<()>>) -> Result<()> {
     tokio::select! {
         _ = done => Ok(()),
@@ -210,7 +210,7 @@ fn address(variable: &str) -> Result<String> {
     })
 }
 
-/// A name that this process has not used yet, and no other one.
+/// Returns a name that no process has used.
 fn unique() -> String {
     format!("inbox-bench-{}-{}", std::process::id(), fastrand::u32(..))
 }

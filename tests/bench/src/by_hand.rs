@@ -1,4 +1,4 @@
-//! The consumers that one writes without a framework, and the framework's own statements without its runtime.
+//! Hand-written consumers, and the framework's statements without its runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::workload::{CONSUMER, OrderPlaced, Work, book, book_together, read};
 /// How many messages a set-based transaction takes.
 pub(crate) const TOGETHER: usize = 100;
 
-/// Runs as many workers as the setting says.
+/// Runs the configured number of workers.
 pub(crate) async fn workers<F>(
     setting: &Setting,
     worker: impl Fn(PgPool, Arc<Work>) -> F,
@@ -39,7 +39,7 @@ where
     stopwatch.stop(setting.work.count())
 }
 
-/// Claims; `false`: a duplicate.
+/// Claims a message. Returns `false` for a duplicate.
 pub(crate) async fn claim(conn: &mut PgConnection, id: &str) -> Result<bool> {
     let claimed = sqlx::query(
         "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ($1, $2) \
@@ -52,7 +52,7 @@ pub(crate) async fn claim(conn: &mut PgConnection, id: &str) -> Result<bool> {
     Ok(claimed.rows_affected() == 1)
 }
 
-/// One message in a transaction of the pool: begin, claim, two statements, commit.
+/// Processes one message in a transaction from the pool: begin, claim, two statements, commit.
 pub(crate) async fn process(pool: &PgPool, id: &str, order: &OrderPlaced) -> Result<()> {
     let mut tx = pool.begin().await?;
     if claim(&mut tx, id).await? {
@@ -64,7 +64,7 @@ pub(crate) async fn process(pool: &PgPool, id: &str, order: &OrderPlaced) -> Res
     Ok(())
 }
 
-/// A transaction from the pool for each message.
+/// Takes a connection from the pool for each message.
 pub(crate) async fn pooled(setting: &Setting) -> Result<Taken> {
     workers(setting, |pool, work| async move {
         while let Some(message) = work.take() {
@@ -76,7 +76,7 @@ pub(crate) async fn pooled(setting: &Setting) -> Result<Taken> {
     .await
 }
 
-/// A connection for each worker; with a fence before the commit, as the framework has it, or without.
+/// Gives each worker its own connection, optionally with a fence like the framework's before the commit.
 pub(crate) async fn held(setting: &Setting, fenced: bool) -> Result<Taken> {
     workers(setting, move |pool, work| async move {
         let mut conn = pool.acquire().await?;
@@ -107,17 +107,15 @@ async fn fence(conn: &mut PgConnection, id: &str) -> Result<()> {
     .bind(CONSUMER)
     .fetch_optional(conn)
     .await?;
-    holds
-        .map(drop)
-        .ok_or_else(|| "the fence did not hold".into())
+    holds.map(drop).ok_or_else(|| "the fence failed".into())
 }
 
-/// Many messages in each transaction, and no statement for one of them alone.
+/// Processes many messages per transaction, using only set-based statements.
 pub(crate) async fn set_based(setting: &Setting) -> Result<Taken> {
     sharing(setting, TOGETHER, true).await
 }
 
-/// Some messages in each transaction, with one claim for all of them and two statements for each.
+/// Processes several messages per transaction, with one claim for the group and two statements per message.
 pub(crate) async fn shared(setting: &Setting) -> Result<Taken> {
     sharing(setting, SHARED, false).await
 }
@@ -146,7 +144,7 @@ async fn sharing(setting: &Setting, size: usize, is_set_based: bool) -> Result<T
             if is_set_based {
                 book_together(&orders, &mut tx).await?;
             } else {
-                // Two transactions that lock accounts in the order of their messages would run into a deadlock.
+                // Transactions would deadlock if they locked accounts in message order.
                 orders.sort_unstable_by_key(|(_, order)| order.account);
                 for (id, order) in orders {
                     book!(order, id, tx);
@@ -159,8 +157,7 @@ async fn sharing(setting: &Setting, size: usize, is_set_based: bool) -> Result<T
     .await
 }
 
-/// The framework's sessions, and so exactly its statements, in a loop of our own: what is missing to the framework
-/// is its runtime.
+/// Runs the framework's exact statements in a plain loop. The difference from the framework is the cost of its runtime.
 pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,

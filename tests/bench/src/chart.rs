@@ -1,14 +1,14 @@
-//! A bar chart as SVG, for a light and for a dark page.
+//! An SVG bar chart that works in light and dark themes.
 
 use std::fmt::Write as _;
 
 use crate::results::Spread;
 
-/// One variant: a bar for each column of figures that it has.
+/// The bars of one variant.
 #[derive(Debug)]
 pub(crate) struct Bars {
     pub(crate) name: &'static str,
-    /// Of the framework itself; the others are what it is compared with.
+    /// Whether this variant uses the framework.
     pub(crate) ours: bool,
     /// In the order of the legend.
     pub(crate) ratios: Vec<Option<Spread>>,
@@ -17,7 +17,7 @@ pub(crate) struct Bars {
 const WIDTH: f64 = 820.0;
 /// Where the names end and the bars begin.
 const LEFT: f64 = 270.0;
-/// Room for the figures behind the longest bar.
+/// Room for the label after the longest bar.
 const RIGHT: f64 = 50.0;
 const TOP: f64 = 64.0;
 const BAR: f64 = 11.0;
@@ -36,8 +36,7 @@ const STYLE: &str = "
     .axis { stroke: #3d444d; } .base, .spread { stroke: #e6edf3; }
   }";
 
-/// Ratios to the first variant, on a logarithmic axis; a line through the end of each bar shows the smallest and the
-/// largest.
+/// Draws ratios to the first variant on a logarithmic axis. A line on each bar shows the minimum and maximum.
 pub(crate) fn svg(title: &str, legend: &[&str], variants: &[Bars]) -> String {
     let ratios = || {
         variants
@@ -54,7 +53,7 @@ pub(crate) fn svg(title: &str, legend: &[&str], variants: &[Bars]) -> String {
          <title>{title}</title>\n<style>{STYLE}\n</style>\n"
     );
     let mut line = |text: std::fmt::Arguments<'_>| {
-        // Writing into a text does not fail.
+        // Writing to a string cannot fail.
         let _ = writeln!(svg, "{text}");
     };
     line(format_args!(
@@ -78,7 +77,7 @@ pub(crate) fn svg(title: &str, legend: &[&str], variants: &[Bars]) -> String {
         ));
     }
     line(format_args!(
-        r#"<text x="{:.1}" y="{:.1}" text-anchor="middle">messages per second, times those of the first row (logarithmic)</text>"#,
+        r#"<text x="{:.1}" y="{:.1}" text-anchor="middle">messages per second, relative to the first row (log scale)</text>"#,
         f64::midpoint(LEFT, WIDTH - RIGHT),
         bottom + 36.0
     ));
@@ -113,7 +112,7 @@ pub(crate) fn svg(title: &str, legend: &[&str], variants: &[Bars]) -> String {
     svg
 }
 
-/// From ratios to places.
+/// Maps ratios to x coordinates.
 struct Scale {
     least: f64,
     most: f64,

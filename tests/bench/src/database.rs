@@ -1,4 +1,4 @@
-//! The PostgreSQL database that the benchmark makes for itself: its tables, its pools, and the check after each run.
+//! The benchmark's PostgreSQL database: its tables, its pools, and the check after each run.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ impl Path {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Direct => "loopback",
-            Self::Delayed => "0.25 ms more each way",
+            Self::Delayed => "0.25 ms added each way",
         }
     }
 }
@@ -46,7 +46,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Makes it anew on the server that `tests/services env` names.
+    /// Recreates the database on the server from `tests/services env`.
     pub(crate) async fn create() -> Result<Self> {
         let options = address("POSTGRES_URL")?.database(DATABASE);
         let admin = address("POSTGRES_ADMIN_URL")?;
@@ -82,7 +82,7 @@ impl Database {
         self.server
     }
 
-    /// A superuser's connection to it.
+    /// Returns a superuser connection.
     pub(crate) const fn admin(&mut self) -> &mut PgConnection {
         &mut self.admin
     }
@@ -91,7 +91,7 @@ impl Database {
         self.version.split(' ').next().unwrap_or_default()
     }
 
-    /// Where a client connects to.
+    /// Returns the connection options for a client.
     pub(crate) fn place(&self, path: Path) -> PgConnectOptions {
         match path {
             Path::Direct => self.options.clone(),
@@ -103,7 +103,7 @@ impl Database {
         }
     }
 
-    /// A pool with all of its connections open.
+    /// Returns a pool with all of its connections open.
     pub(crate) async fn pool(&self, path: Path, connections: u32) -> Result<PgPool> {
         let pool = PgPoolOptions::new()
             .max_connections(connections)
@@ -117,7 +117,7 @@ impl Database {
         Ok(pool)
     }
 
-    /// What the shortest question takes: the median of some hundred.
+    /// Returns the median round-trip time of `SELECT 1`.
     pub(crate) async fn round_trip(&self, path: Path) -> Result<Duration> {
         let mut conn = self.place(path).connect().await?;
         let mut times = Vec::new();
@@ -132,7 +132,7 @@ impl Database {
         ))
     }
 
-    /// Brings the tables to where every run begins, with nothing left to write for the server.
+    /// Resets the tables and flushes the server's pending writes.
     pub(crate) async fn empty(&mut self) -> Result<()> {
         let fill = format!(
             "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages, \
@@ -146,18 +146,18 @@ impl Database {
         self.checkpoint().await
     }
 
-    /// Has the server write what it would else write later.
+    /// Flushes pending writes, so that they do not slow down the next run.
     pub(crate) async fn checkpoint(&mut self) -> Result<()> {
         self.admin.execute("CHECKPOINT").await?;
         Ok(())
     }
 
-    /// Exactly once: as many ledger rows, distinct ids and claims as messages, and balances that agree.
+    /// Checks that each message has exactly one ledger row and one claim, and that the balances agree.
     pub(crate) async fn check(&mut self, messages: usize) -> Result<()> {
         self.check_with_claims(messages, messages).await
     }
 
-    /// The same, where only `claimed` of the messages were claimed.
+    /// Runs the same check for a variant that claims only `claimed` of the messages.
     pub(crate) async fn check_with_claims(
         &mut self,
         messages: usize,

@@ -1,4 +1,4 @@
-//! The framework.
+//! The variants that use the framework.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::workload::{OrderPlaced, Work, book, book_together};
 
 const QUEUE: &str = "orders";
 
-/// How many messages share a transaction, where they do.
+/// The number of messages in a shared transaction.
 pub(crate) const SHARED: usize = 16;
 
 #[inbox_handler(consumer = "bench")]
@@ -30,7 +30,7 @@ pub(crate) async fn charge(
     Ok(())
 }
 
-/// The same for messages that are ordered by their account, and so by the row that they change.
+/// Orders messages by account, which is the row that they change.
 #[inbox_handler(consumer = "bench", order_by = "payload:/account")]
 async fn charge_in_order(
     order: OrderPlaced,
@@ -40,7 +40,7 @@ async fn charge_in_order(
     charge(order, tx, id).await
 }
 
-/// The same for many messages, with statements for all of them.
+/// Processes a batch with set-based statements.
 #[inbox_handler(consumer = "bench", batch(max = 100))]
 pub(crate) async fn post(
     orders: Batch<OrderPlaced>,
@@ -70,9 +70,9 @@ pub(crate) fn inbox(
 /// How the messages are processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// So many messages may share a transaction, whichever rows they change.
+    /// Up to this many messages share a transaction, regardless of the rows that they change.
     Together(usize),
-    /// Each message has a transaction of its own, and is acked after a flush for many.
+    /// Each message has its own transaction, and one flush covers many acks.
     Flushing,
     /// Messages of one account go to one worker, and may share a transaction.
     InOrder,
@@ -80,7 +80,7 @@ pub(crate) enum Mode {
     Batches,
 }
 
-/// The source is what costs least.
+/// Runs the framework on the cheapest possible source.
 pub(crate) async fn preloaded(setting: &Setting, mode: Mode) -> Result<Taken> {
     let source = Preloaded::new(&setting.work);
     let acks = source.acks();
@@ -102,7 +102,7 @@ pub(crate) async fn preloaded(setting: &Setting, mode: Mode) -> Result<Taken> {
     run(inbox, &setting.work, Some(setting.server), acks.all()).await
 }
 
-/// The source is the in-memory broker, which keeps books on every delivery.
+/// Runs the framework on the in-memory broker, which logs every delivery.
 pub(crate) async fn memory_broker(setting: &Setting) -> Result<Taken> {
     let broker = filled(&setting.work);
     let inbox = inbox(&setting.pool, broker.queue(QUEUE), setting.concurrency, 1)
@@ -112,7 +112,7 @@ pub(crate) async fn memory_broker(setting: &Setting) -> Result<Taken> {
     run(inbox, &setting.work, Some(setting.server), done).await
 }
 
-/// Runs it until `done`, and takes the time.
+/// Runs the inbox until `done`, and measures it.
 pub(crate) async fn run<Db: inbox_runtime::InboxDatabase>(
     inbox: Inbox<Db>,
     work: &Work,
@@ -139,7 +139,7 @@ fn filled(work: &Work) -> MemoryBroker {
     broker
 }
 
-/// What a source of the benchmark gives on its own: taken and acked one by one, with no inbox and no database.
+/// Measures a source alone: messages are received and acked one by one, with no inbox and no database.
 pub(crate) async fn source_alone(memory_broker: bool, work: &Arc<Work>) -> Result<Taken> {
     let source: Box<dyn Source> = if memory_broker {
         Box::new(filled(work).queue(QUEUE))

@@ -1,7 +1,7 @@
-//! How long a single message takes when nothing else is in work: from the moment it is there until it is acked.
+//! Measures the latency from delivery to ack on an idle consumer.
 //!
-//! The framework and the loop written by hand both run the whole time, each on its own channel, and get messages in
-//! turn, one at a time, with pauses between.
+//! The framework and the hand-written loop both run throughout, each on its own channel. They alternately receive one
+//! message, followed by a pause.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,10 @@ use crate::options::Options;
 use crate::workload::{Work, read};
 use crate::{Result, by_hand, framework, progress};
 
-/// As many workers as the framework has out of the box.
+/// The framework's default number of workers.
 const WORKERS: usize = 4;
 
-/// Longer than a worker of the framework keeps a connection that it does not use.
+/// Long enough for an idle worker of the framework to release its connection.
 const LONG_PAUSE: Duration = Duration::from_millis(5_500);
 const SHORT_PAUSE: Duration = Duration::from_millis(5);
 
@@ -60,7 +60,7 @@ async fn round_of(
     pause: Duration,
     messages: usize,
 ) -> Result<[Latencies; 2]> {
-    // The first ones find nothing prepared yet, on either side.
+    // Skip the first messages, which prepare the statements.
     const WARM_UP: usize = 2 * WORKERS;
     database.empty().await?;
     let connections = u32::try_from(WORKERS)? + 1;
@@ -84,7 +84,7 @@ async fn round_of(
     let mut micros = [Vec::new(), Vec::new()];
     let mut done = 0;
     while let [one, other] = work.take_together(2) {
-        // Each is as often the first of the two as the second.
+        // Alternate which variant runs first.
         for index in [done % 2, (done + 1) % 2] {
             let pause = if done < WARM_UP { SHORT_PAUSE } else { pause };
             tokio::time::sleep(pause).await;
@@ -110,7 +110,7 @@ async fn round_of(
     Ok(micros.map(Latencies::of))
 }
 
-/// The loop written by hand, with the pool for each message.
+/// Runs the hand-written loop, taking a connection from the pool for each message.
 fn run_by_hand(pool: &PgPool, mut end: WorkersEnd) -> JoinHandle<Result<()>> {
     let pool = pool.clone();
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Percentiles of the times that single messages took, and the tables of them.
+//! Latency percentiles and their tables.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ pub(crate) struct Table<const N: usize> {
     pub(crate) rounds: Vec<[Latencies; N]>,
 }
 
-/// Of single messages, in order of size, in microseconds.
+/// Sorted latencies, in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies(Vec<f64>);
 
@@ -24,7 +24,7 @@ impl Latencies {
         Self(micros)
     }
 
-    /// The smallest that so many hundredths of them do not exceed.
+    /// Returns the nearest-rank percentile.
     fn percentile(&self, hundredths: usize) -> f64 {
         let place = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
         self.0.get(place).copied().unwrap_or(f64::NAN)
@@ -36,7 +36,7 @@ impl<const N: usize> fmt::Display for Table<N> {
         writeln!(f, "### {}\n", self.title)?;
         writeln!(
             f,
-            "| variant | messages | p50 us | p50 to {base}, min / median / max | p99 us | p99 to {base}, min / median / max |",
+            "| variant | messages | p50 µs | p50 relative to {base}, min / median / max | p99 µs | p99 relative to {base}, min / median / max |",
             base = self.base
         )?;
         writeln!(f, "|---|---|---|---|---|---|")?;

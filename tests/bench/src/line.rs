@@ -1,4 +1,4 @@
-//! A source that is given one message at a time, and tells when it was acked.
+//! A source that is given one message at a time and reports when it is acked.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,13 +15,13 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::Result;
 
-/// A way for messages, and the times of their acks.
+/// Sends messages and receives the times of their acks.
 pub(crate) struct Line {
     messages: UnboundedSender<Envelope>,
     acks: UnboundedReceiver<Instant>,
 }
 
-/// The other end of it.
+/// The consumer's end.
 pub(crate) struct WorkersEnd {
     pub(crate) messages: UnboundedReceiver<Envelope>,
     pub(crate) acks: UnboundedSender<Instant>,
@@ -42,7 +42,7 @@ impl Line {
         (line, worker)
     }
 
-    /// How long it took.
+    /// Returns the time from sending the message to its ack.
     pub(crate) async fn send(&mut self, message: Envelope) -> Result<Duration> {
         let sent = Instant::now();
         self.messages.send(message)?;
@@ -52,7 +52,7 @@ impl Line {
     }
 }
 
-/// The line as a source. It can be opened once.
+/// The consumer's end as a source. It can be opened only once.
 pub(crate) struct OneByOne {
     messages: Mutex<Option<UnboundedReceiver<Envelope>>>,
     acks: UnboundedSender<Instant>,
@@ -86,7 +86,7 @@ impl Source for OneByOne {
         let messages = messages.take();
         Ok(Assignment {
             deliveries: Box::new(Arriving(
-                messages.ok_or_else(|| SourceError::new("it was open already"))?,
+                messages.ok_or_else(|| SourceError::new("the source is already open"))?,
             )),
             settle: Arc::new(AckTimes(self.acks.clone())),
         })
@@ -99,7 +99,7 @@ struct Arriving(UnboundedReceiver<Envelope>);
 impl Deliveries for Arriving {
     async fn next(&mut self) -> std::result::Result<Option<Delivery>, SourceError> {
         let message = self.0.recv().await;
-        let message = message.ok_or_else(|| SourceError::new("nothing more is sent"))?;
+        let message = message.ok_or_else(|| SourceError::new("the sender has finished"))?;
         Ok(Some(Delivery::new(message, SettleToken::new(0))))
     }
 }
@@ -113,7 +113,7 @@ impl Settle for AckTimes {
         verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Vec<std::result::Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
-            // Anything else keeps the ack from coming, which is then the error.
+            // Any other disposition causes an error, because the ack never arrives.
             if *verdict == Disposition::Ack {
                 let _ = self.0.send(Instant::now());
             }

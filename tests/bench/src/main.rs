@@ -1,7 +1,7 @@
-//! The framework beside the same work written by hand.
+//! Compares the framework with hand-written code that does the same work.
 //!
-//! `tests/bench/run` starts servers of its own, which wait for the disk, runs this, and stops them. Tables go to the
-//! output, progress to the error output; `docs/benchmark.md` tells what is measured.
+//! `tests/bench/run` starts durable servers, runs this program and stops them. Tables go to stdout and progress goes to
+//! stderr. `docs/benchmark.md` explains the measurements.
 
 mod brokers;
 mod by_hand;
@@ -70,10 +70,13 @@ async fn bench(options: &Options) -> Result<()> {
     if options.has(Part::Messages) {
         document.section(
             "New messages",
-            "By hand, held: a worker keeps its connection, so the pool is not asked for each message. Fence: the proof \
-             before the commit that the transaction still is the one that claimed. Set-based: a statement for many \
-             messages, which locks the rows in their order. Shared transactions of several workers that are not ordered \
-             by the rows they change run into deadlocks, of a second each, so they are not the default there.",
+            "- **Held connection:** each worker keeps its connection instead of taking one from the pool for every\n  \
+             message.\n\
+             - **Fence:** a check before the commit that the transaction is still the one that made the claim.\n\
+             - **Set-based:** each statement handles many messages, and rows are locked in sorted order.\n\
+             - **Shared transactions:** several messages commit together. With several workers, these transactions\n  \
+             can deadlock unless messages are ordered by the rows that they change. Each deadlock costs a second,\n  \
+             so sharing is not the default for unordered messages.",
         );
         for (path, concurrency) in each(&paths, &options.concurrency) {
             let table = messages::new_ones(&mut database, options, path, concurrency).await?;
@@ -86,8 +89,8 @@ async fn bench(options: &Options) -> Result<()> {
     if options.has(Part::Duplicates) {
         document.section(
             "Duplicates only",
-            "Every message was processed before. By hand: begin, claim, roll back. The framework also compares the payload \
-             with that of the first delivery.",
+            "Every message has already been processed. The hand-written loop begins a transaction, tries to claim\n\
+             the message and rolls back. The framework also compares the payload with that of the first delivery.",
         );
         for (path, concurrency) in each(&paths, &[options.main_concurrency()]) {
             let table = messages::duplicates(&mut database, options, path, concurrency).await?;
@@ -97,16 +100,16 @@ async fn bench(options: &Options) -> Result<()> {
     if options.has(Part::Sqlite) {
         document.section(
             "SQLite",
-            "A file in WAL mode; one worker, as there is one writer.",
+            "The database is a file in WAL mode. There is one worker, because SQLite allows only one writer.",
         );
         document.table(&sqlite::table(options).await?);
     }
     if options.has(Part::Idle) {
         document.section(
-            "When idle",
-            "One message at a time, with pauses, in turn to the framework and to the loop written by hand: from being \
-             there to being acked. After five seconds without work a worker of the framework gives its connection back, so \
-             the long pause shows what taking one costs.",
+            "Latency when idle",
+            "Measures the time from delivery to ack. Single messages go alternately to the framework and to the\n\
+             hand-written loop, with a pause after each. A framework worker releases its connection after five idle\n\
+             seconds, so the tables with the long pause include the cost of acquiring one.",
         );
         for path in &paths {
             for table in idle::tables(&mut database, options, *path).await? {
@@ -117,8 +120,9 @@ async fn bench(options: &Options) -> Result<()> {
     if options.has(Part::Brokers) {
         document.section(
             "From a broker to PostgreSQL",
-            "Messages that lie there, durable, consumed from the first ack until the last one. Afterwards nothing may be left. \
-             By hand from Kafka, each worker reads a partition of its own and commits after each message, without waiting.",
+            "Each variant consumes a backlog of durable messages, timed from the first ack to the last. The broker\n\
+             must have none left afterward. In the hand-written Kafka consumer, each worker reads its own partition\n\
+             and commits the offset asynchronously after every message.",
         );
         document.table(&brokers::table::<brokers::RabbitMq>(&mut database, options).await?);
         document.table(&brokers::table::<brokers::Kafka>(&mut database, options).await?);
@@ -128,11 +132,11 @@ async fn bench(options: &Options) -> Result<()> {
         document.table(&brokers::lag(&mut database, options.rounds).await?);
     }
     if options.has(Part::Stored) {
-        document.section("Stored, then processed", end_to_end::ABOUT);
+        document.section("Stored mode and job queues", end_to_end::ABOUT);
         for path in &paths {
             document.table(&end_to_end::table(&mut database, options, *path).await?);
         }
-        document.section("From stored to handler", wake_up::ABOUT);
+        document.section("Latency in stored mode", wake_up::ABOUT);
         for path in &paths {
             document.table(&wake_up::table(&mut database, options, *path).await?);
         }
@@ -154,7 +158,7 @@ async fn bench(options: &Options) -> Result<()> {
         }
     }
     if options.has(Part::Backlog) {
-        document.section("Behind a backlog", backlog::ABOUT);
+        document.section("Stored mode with a large backlog", backlog::ABOUT);
         for shape in [backlog::Shape::Even, backlog::Shape::Skewed] {
             document.table(&backlog::table(&mut database, options, shape).await?);
         }
@@ -171,7 +175,7 @@ fn each(paths: &[Path], concurrency: &[usize]) -> impl Iterator<Item = (Path, us
         .flat_map(|path| concurrency.iter().map(|workers| (*path, *workers)))
 }
 
-/// What the figures depend on, and what shows that they are not those of the benchmark itself.
+/// Records the conditions of the run, including the overhead of the benchmark's own source.
 async fn conditions(
     document: &mut Document,
     database: &Database,
@@ -180,11 +184,11 @@ async fn conditions(
 ) -> Result<()> {
     let cores = std::thread::available_parallelism()?;
     document.condition(format!(
-        "PostgreSQL {} with `fsync` and `synchronous_commit`; {cores} cores for clients and servers together.",
+        "PostgreSQL {} with `fsync` and `synchronous_commit` on; {cores} cores shared by clients and servers.",
         database.version()
     ));
     document.condition(format!(
-        "{} rounds; the base takes about {} s for a run.",
+        "{} rounds; one run of the baseline takes about {} s.",
         options.rounds, options.seconds
     ));
     for path in paths {
@@ -200,7 +204,7 @@ async fn conditions(
         }
         let taken = framework::source_alone(memory_broker, &Work::of(20_000)?).await?;
         document.condition(format!(
-            "The framework's source ({name}) alone gives {:.0} messages/s, with {:.1} allocations for each.",
+            "The benchmark's source ({name}) alone delivers {:.0} messages/s, with {:.1} allocations per message.",
             taken.per_second(),
             taken.allocations.unwrap_or_default() as f64 / taken.messages as f64
         ));

@@ -1,4 +1,4 @@
-//! The tables for PostgreSQL: new messages, and nothing but duplicates.
+//! The PostgreSQL measurements for new messages and for duplicates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::variant::{Setting, Variant};
 use crate::workload::Work;
 use crate::{Result, framework};
 
-/// No run takes this much longer than it should; a message that is never acked must not hang the benchmark.
+/// Keeps a message that is never acked from hanging the benchmark.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Every run on new messages and empty tables.
+/// Runs each variant with new messages and empty tables.
 pub(crate) async fn new_ones(
     database: &mut Database,
     options: &Options,
@@ -37,7 +37,7 @@ pub(crate) async fn new_ones(
     .await
 }
 
-/// Every run on messages that were all processed before.
+/// Runs each variant with messages that were already processed.
 pub(crate) async fn duplicates(
     database: &mut Database,
     options: &Options,
@@ -88,7 +88,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Its pool has `more` connections than there are workers.
+    /// The pool has `more` connections in addition to one per worker.
     pub(crate) async fn setting(
         self,
         database: &Database,
@@ -105,7 +105,7 @@ impl Place {
         })
     }
 
-    /// One variant over new messages and empty tables, checked.
+    /// Runs one variant with new messages and empty tables, and checks the result.
     async fn run(
         self,
         database: &mut Database,
@@ -120,7 +120,7 @@ impl Place {
         Ok(taken)
     }
 
-    /// How many messages the base does in that time; also warms everything up.
+    /// Returns how many messages the baseline processes in that time. Also serves as a warm-up.
     pub(crate) async fn calibrated(self, database: &mut Database, seconds: f64) -> Result<usize> {
         let mut messages = 100 * self.concurrency;
         for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! The program `delay_proxy`, started beside this one.
+//! Starts the `delay_proxy` program.
 
 use std::process::Stdio;
 
@@ -7,15 +7,15 @@ use tokio::process::{Child, ChildStdin, Command};
 
 use crate::Result;
 
-/// In microseconds, each way: half of what is usual between two machines of one zone.
+/// The delay in each direction, in microseconds: half of a typical round trip within one availability zone.
 const DELAY: &str = "250";
 
-/// It ends with this process, or when this is dropped.
+/// A running proxy. It exits when this value is dropped or this process exits.
 #[derive(Debug)]
 pub(crate) struct DelayProxy {
     port: u16,
     _process: Child,
-    /// Its end is the proxy's end.
+    /// Closing this stops the proxy.
     _lifeline: Option<ChildStdin>,
 }
 

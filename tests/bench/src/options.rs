@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line options.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 const KNOWN: &str = "--quick, --seconds N, --rounds N, --concurrency N,N,.., --only PART,PART,.., --no-latency, \
      --latency, --memory-broker, --write-docs";
 
-/// What can be measured on its own.
+/// A part of the benchmark that `--only` can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Messages,
@@ -46,12 +46,12 @@ impl Part {
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Options {
-    /// About how long the base takes for one run.
+    /// The approximate duration of one run of the baseline.
     pub(crate) seconds: f64,
     pub(crate) rounds: usize,
     pub(crate) concurrency: Vec<usize>,
     pub(crate) parts: Vec<Part>,
-    /// Without and with the delay in front of PostgreSQL.
+    /// Whether to measure without and with added latency to PostgreSQL.
     pub(crate) direct: bool,
     pub(crate) delayed: bool,
     /// Whether the framework also runs on the in-memory broker.
@@ -108,7 +108,7 @@ impl Options {
         Ok(options)
     }
 
-    /// The one of the chart and of the duplicates.
+    /// Returns the concurrency for the summary and for the parts that use only one.
     pub(crate) fn main_concurrency(&self) -> usize {
         let first = self.concurrency.first().copied().unwrap_or(1);
         if self.concurrency.contains(&4) {
@@ -137,7 +137,7 @@ fn within<T: FromStr + PartialOrd + Display + Copy>(
         .ok()
         .filter(|value| *value >= least && *value <= most)
         .ok_or(format!(
-            "{name} {text}: give a number from {least} to {most}"
+            "{name} {text}: expected a number from {least} to {most}"
         ))
 }
 
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_beside_quick_wins_wherever_it_stands() {
+    fn explicit_options_override_quick_in_any_position() {
         let quick = options("--seconds 2 --quick --only idle,sqlite").unwrap();
         assert_eq!((quick.seconds, quick.concurrency), (2.0, vec![4]));
         assert_eq!(quick.parts, [Part::Idle, Part::Sqlite]);
     }
 
     #[test]
-    fn wrong_options_are_refused_with_what_there_is() {
+    fn invalid_options_are_rejected_with_the_valid_choices() {
         for (line, says) in [
             ("--rounds 0", "from 1"),
             ("--rounds", "needs a value"),

@@ -1,16 +1,17 @@
-//! From a transaction to a quorum queue of RabbitMQ.
+//! Measures publishing from a transaction to a RabbitMQ quorum queue.
 
 pub(crate) mod backlog;
 pub(crate) mod handlers;
 pub(crate) mod idle;
 
 pub(crate) const ABOUT: &str = "\
-To a quorum queue of RabbitMQ; every variant has the same publisher, and afterwards the queue must hold each message once. \
-The delay is in front of the database and of the broker. The server's time is that of the database.
+Every variant uses the same publisher to send to a RabbitMQ quorum queue, which must hold each message exactly
+once afterward. Latency is added in front of both the database and the broker. Server time is the database's.
 
-Handlers: each books an order and publishes one message, keyed by its account, until the last confirm. By hand: the loop \
-with one more insert, and a task that takes 100 rows with SKIP LOCKED, publishes and marks them, and sleeps 50 ms when it \
-found fewer. That keeps no order. The framework has its defaults.
-
-Backlog: messages that wait in the outbox, until the last confirm. Idle: one message at a time, 20 ms apart, until its \
-confirm; from the call for the bare publisher, and else from the answer to COMMIT.";
+- **Handlers that publish:** each handler books an order and publishes one message, keyed by account. The run
+  ends at the last confirm. The framework uses its defaults. The hand-written version adds an insert to the
+  loop, and a task that takes 100 rows with `SKIP LOCKED`, publishes them and marks them as sent. That task
+  sleeps for 50 ms if it finds fewer rows, and it does not preserve order.
+- **A backlog:** the messages are already in the outbox, and the run ends at the last confirm.
+- **When idle:** single messages, 20 ms apart, are timed until their confirm. The clock starts when COMMIT
+  returns, or for the bare publisher, when it is called.";

@@ -1,4 +1,4 @@
-//! PostgreSQL's own load generator with the same transaction: a client in C that has nothing to decode.
+//! Runs the same transaction with pgbench, a C client that has no payload to decode.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::by_hand::TOGETHER;
 use crate::stopwatch::{Pid, Stopwatch, Taken, time_of_ended_programs};
 use crate::variant::Setting;
 
-/// Its variables are numbers only: the id is made from two of them, the same in both statements.
+/// pgbench has only numeric variables, so both statements build the id from the same two numbers.
 const ONE: &str = r"
 \set account random(0, 999)
 \set amount random(1, 999)
@@ -40,12 +40,12 @@ FROM locked JOIN (SELECT account, sum(amount)::bigint AS total FROM new GROUP BY
 WHERE accounts.id = locked.id;
 ";
 
-/// A transaction for each message.
+/// Runs one transaction per message.
 pub(crate) async fn one_by_one(setting: &Setting) -> Result<Taken> {
     run(setting, ONE, 1).await
 }
 
-/// A statement for each hundred messages.
+/// Runs one statement per 100 messages.
 pub(crate) async fn set_based(setting: &Setting) -> Result<Taken> {
     run(setting, SET, TOGETHER).await
 }
@@ -80,7 +80,7 @@ async fn run(setting: &Setting, script: &str, together: usize) -> Result<Taken> 
         .filter(|_| output.status.success())
         .ok_or_else(|| format!("{report}{}", String::from_utf8_lossy(&output.stderr)))?;
     Ok(Taken {
-        // Without the connecting, which the others have done before as well.
+        // Exclude the time to connect, as the other variants do.
         elapsed: Duration::from_secs_f64((transactions * clients) as f64 / rate),
         client: time_of_ended_programs()?.saturating_sub(client_before),
         allocations: None,
@@ -92,7 +92,7 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// It is installed with the server, and seldom on the path.
+/// pgbench is installed with the server and is rarely on the `PATH`.
 fn program(server: Pid) -> Result<std::path::PathBuf> {
     let postgres = std::fs::read_link(format!("/proc/{}/exe", server.0))?;
     let program = postgres.with_file_name("pgbench");
@@ -102,7 +102,7 @@ fn program(server: Pid) -> Result<std::path::PathBuf> {
     Ok(program)
 }
 
-/// Transactions per second, connecting left out: the last of its figures in every version.
+/// Parses the transactions per second without connection time, which every version prints last.
 fn rate(report: &str) -> Option<f64> {
     let line = report.lines().rfind(|line| line.starts_with("tps = "))?;
     line["tps = ".len()..].split(' ').next()?.parse().ok()

@@ -1,4 +1,4 @@
-//! A source that costs next to nothing: it hands out what is in memory, and counts the acks.
+//! A source with almost no overhead, which delivers messages from memory and counts the acks.
 
 use std::future::pending;
 use std::num::NonZeroUsize;
@@ -33,7 +33,7 @@ impl Preloaded {
     }
 }
 
-/// How many acks are still to come.
+/// The number of outstanding acks.
 #[derive(Debug)]
 pub(crate) struct Acks {
     messages: usize,
@@ -62,7 +62,7 @@ impl Acks {
         }
     }
 
-    /// One is there. For one caller, as is [`all`](Self::all).
+    /// Waits for the first ack. Like [`all`](Self::all), it supports only one caller.
     pub(crate) async fn first(&self) {
         self.first.notified().await;
     }
@@ -113,7 +113,7 @@ impl Settle for Acks {
         verdicts: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
-            // Anything else would be a message that was not processed: the run then never ends, and says so.
+            // Any other disposition means that the message was not processed, and the run times out.
             if *verdict == Disposition::Ack {
                 self.one();
             }

@@ -1,4 +1,4 @@
-//! What runs now, on the error output.
+//! Progress messages on stderr.
 
 use std::fmt::Arguments;
 use std::sync::LazyLock;
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// A line, with the time since the first one.
+/// Prints a line, prefixed with the time since the first one.
 pub(crate) fn tell(line: Arguments<'_>) {
     let seconds = STARTED.elapsed().as_secs();
     eprintln!("{:2}:{:02} {line}", seconds / 60, seconds % 60);

@@ -1,4 +1,4 @@
-//! Ratios inside rounds, and the tables of them.
+//! Throughput ratios and their tables.
 
 use std::fmt::{self, Write as _};
 
@@ -6,11 +6,11 @@ use crate::Result;
 use crate::progress;
 use crate::stopwatch::Taken;
 
-/// One table: what was compared, and under which conditions.
+/// One comparison of several variants.
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) title: String,
-    /// The base is the first one.
+    /// The first row is the baseline.
     pub(crate) rows: Vec<Row>,
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct Row {
 }
 
 impl Table {
-    /// Runs all variants in each round, beginning with another one each time.
+    /// Runs all variants in each round, rotating which one starts.
     pub(crate) async fn of<V: Copy>(
         title: String,
         rounds: usize,
@@ -56,7 +56,7 @@ impl Table {
         Ok(Self { title, rows })
     }
 
-    /// How much faster than the base, in each round.
+    /// Returns the row's throughput relative to the baseline, computed within each round.
     pub(crate) fn ratio(&self, row: &Row) -> Spread {
         let base = self.rows[0].runs.iter();
         Spread::of(
@@ -67,7 +67,12 @@ impl Table {
 }
 
 impl Row {
-    /// The median over the rounds of something for each message; `None` where it cannot be counted.
+    /// Returns the median throughput.
+    pub(crate) fn per_second(&self) -> f64 {
+        Spread::of(self.runs.iter().map(Taken::per_second)).median
+    }
+
+    /// Returns the median of a per-message value, or `None` if it was not measured.
     fn per_message(&self, count: impl Fn(&Taken) -> Option<f64>) -> Option<f64> {
         let values: Option<Vec<f64>> = self
             .runs
@@ -83,18 +88,17 @@ impl fmt::Display for Table {
         writeln!(f, "### {}\n", self.title)?;
         writeln!(
             f,
-            "| variant | ratio min / median / max | messages/s | client us/message | allocations/message | server us/message |"
+            "| variant | ratio min / median / max | messages/s | client µs/message | allocations/message | server µs/message |"
         )?;
         writeln!(f, "|---|---|---|---|---|---|")?;
         for row in &self.rows {
-            let rate = Spread::of(row.runs.iter().map(Taken::per_second));
             let micros = |time: std::time::Duration| time.as_secs_f64() * 1e6;
             writeln!(
                 f,
                 "| {} | {} | {:.0} | {} | {} | {} |",
                 row.name,
                 self.ratio(row),
-                rate.median,
+                row.per_second(),
                 figure(row.per_message(|run| Some(micros(run.client)))),
                 figure(row.per_message(|run| Some(run.allocations? as f64))),
                 figure(row.per_message(|run| Some(micros(run.server?)))),
@@ -104,7 +108,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// A number where there is one.
+/// Formats a number, or a dash if there is none.
 fn figure(value: Option<f64>) -> String {
     let mut text = String::new();
     let _ = match value {
@@ -114,7 +118,7 @@ fn figure(value: Option<f64>) -> String {
     text
 }
 
-/// The smallest, the median and the largest of some values.
+/// The minimum, median and maximum of some values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) least: f64,
@@ -165,7 +169,7 @@ mod tests {
     #[tokio::test]
     async fn a_ratio_is_computed_inside_its_round_and_per_message() {
         let mut runs = vec![
-            // Round 1: base, then twice as fast with twice the messages; round 2: begins with the other one.
+            // In round 1 the baseline runs first, and in round 2 the other variant, which is twice as fast.
             taken(10, 100),
             taken(20, 100),
             taken(20, 50),

@@ -1,4 +1,4 @@
-//! SQLite: a file on disk, in WAL mode, with every commit waiting for the disk.
+//! Measures a SQLite file in WAL mode that syncs every commit to disk.
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ const TABLES: &str = "
 #[derive(Debug, Clone, Copy)]
 enum Variant {
     ByHand,
-    /// With so many messages in a transaction.
+    /// The number of messages per transaction.
     Framework(usize),
-    /// With a handler of batches.
+    /// Uses a batch handler.
     Batches,
 }
 
-/// One worker, as SQLite has one writer.
+/// Uses one worker, because SQLite allows only one writer.
 pub(crate) async fn table(options: &Options) -> Result<Table> {
     let mut messages = 200;
     for _ in 0..2 {
@@ -60,7 +60,7 @@ pub(crate) async fn table(options: &Options) -> Result<Table> {
     .await
 }
 
-/// One variant over new messages and a new file, checked.
+/// Runs one variant with new messages and a new file, and checks the result.
 async fn run(variant: Variant, messages: usize) -> Result<Taken> {
     let folder = tempfile::Builder::new().prefix("inbox-bench").tempdir()?;
     let pool = pool(&folder).await?;
@@ -122,7 +122,7 @@ async fn charge(
     Ok(())
 }
 
-/// Two statements for all messages: SQLite takes a list as a JSON array.
+/// Books all messages with two statements, passing the list as a JSON array.
 #[inbox_handler(consumer = "bench", batch(max = 100))]
 async fn post(
     orders: Batch<OrderPlaced>,
@@ -179,7 +179,7 @@ async fn by_hand(pool: &SqlitePool, work: &std::sync::Arc<Work>) -> Result<Taken
     stopwatch.stop(work.count())
 }
 
-/// Exactly once, as on PostgreSQL.
+/// Checks that each message had exactly one effect.
 async fn check(pool: &SqlitePool, messages: usize) -> Result<()> {
     let (rows, ids, claims, booked, balances): (i64, i64, i64, i64, i64) = sqlx::query_as(
         "SELECT count(*), count(DISTINCT msg_id), (SELECT count(*) FROM inbox_processed_messages), \

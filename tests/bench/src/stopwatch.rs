@@ -1,4 +1,4 @@
-//! Time, processor time of this process and of the server, and allocations, between two moments.
+//! Measures elapsed time, the CPU time of this process and of the server, and allocations.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,22 +11,22 @@ use crate::Result;
 #[global_allocator]
 static ALLOCATOR: Allocator<std::alloc::System> = Allocator::system();
 
-/// The tick of the times in `/proc`, the same on every architecture that matters.
+/// The unit of the times in `/proc` on all common architectures.
 const TICK: Duration = Duration::from_millis(10);
 
-/// The number of a process.
+/// A process id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pid(pub(crate) u32);
 
-/// What a run took.
+/// The measurements of one run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Taken {
     pub(crate) messages: usize,
     pub(crate) elapsed: Duration,
     pub(crate) client: Duration,
-    /// Nothing to count without a server.
+    /// Absent if there is no server.
     pub(crate) server: Option<Duration>,
-    /// Nothing to count where the client is another program.
+    /// Absent if the client is another program.
     pub(crate) allocations: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ impl Taken {
         self.messages as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// How many messages `seconds` have room for.
+    /// Returns how many messages can be processed in `seconds`.
     pub(crate) fn messages_in(&self, seconds: f64) -> usize {
         ((self.per_second() * seconds) as usize).max(100)
     }
@@ -89,11 +89,11 @@ impl Stopwatch {
     }
 }
 
-/// The part of `/proc/PID/stat` behind the process's name, which may hold spaces.
+/// The fields of `/proc/PID/stat` after the process name, which may contain spaces.
 struct Stat {
     parent: Pid,
     own: u32,
-    /// Of the children that have ended.
+    /// The CPU time of children that have exited.
     ended: u32,
 }
 
@@ -110,7 +110,7 @@ impl Stat {
     }
 }
 
-/// To the nanosecond, unlike what `/proc` has.
+/// Has nanosecond precision, unlike `/proc`.
 fn own_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(
@@ -119,13 +119,13 @@ fn own_time() -> Duration {
     )
 }
 
-/// The time of the programs that this process started and that have ended.
+/// Returns the CPU time of this process's children that have exited.
 pub(crate) fn time_of_ended_programs() -> Result<Duration> {
     let stat = Stat::parse(&fs::read_to_string("/proc/self/stat")?);
     Ok(TICK * stat.ok_or("/proc/self/stat cannot be read")?.ended)
 }
 
-/// The time of a process and of all of its children: the server's processes, one per connection.
+/// Returns the CPU time of a process and its children. PostgreSQL has one child per connection.
 pub(crate) fn family_time(head: Pid) -> Result<Duration> {
     let mut ticks = 0;
     for entry in fs::read_dir("/proc")? {

@@ -1,4 +1,4 @@
-//! Stored handlers: beside job queues, when idle, and behind a large backlog.
+//! Measures stored handlers: compared with job queues, when idle, and with a large backlog.
 
 pub(crate) mod backlog;
 pub(crate) mod end_to_end;

@@ -1,4 +1,4 @@
-//! The ways to process a message on PostgreSQL that are compared.
+//! The variants that are compared on PostgreSQL.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::stopwatch::{Pid, Taken};
 use crate::workload::Work;
 use crate::{Result, by_hand, framework, pgbench};
 
-/// What one run has to do, and where.
+/// The work and the connections of one run.
 #[derive(Debug)]
 pub(crate) struct Setting {
     pub(crate) pool: PgPool,
-    /// For a client that has no pool of ours.
+    /// For clients that do not use `pool`.
     pub(crate) place: PgConnectOptions,
     pub(crate) work: Arc<Work>,
     pub(crate) concurrency: usize,
@@ -31,15 +31,15 @@ pub(crate) enum Variant {
     Pgbench,
     /// One message per transaction.
     FrameworkAlone,
-    /// The same, acked after a flush for many.
+    /// One message per transaction, with one flush for many acks.
     FrameworkFlushing,
-    /// Messages that wait share a transaction.
+    /// Waiting messages share a transaction.
     FrameworkShared,
-    /// The same, and those of one account go to one worker.
+    /// Shared transactions, with all messages of an account on one worker.
     FrameworkInOrder,
     FrameworkBatches,
     FrameworkOnMemoryBroker,
-    /// Messages that share a transaction by hand.
+    /// Hand-written shared transactions.
     Shared,
     SetBased,
     PgbenchSetBased,
@@ -77,7 +77,7 @@ impl Variant {
             Self::Session => "the framework's statements, no runtime",
             Self::Pgbench => "pgbench, the same statements",
             Self::FrameworkAlone => "framework, one message per transaction",
-            Self::FrameworkFlushing => "framework, the same, acks after a flush",
+            Self::FrameworkFlushing => "framework, acks after a flush",
             Self::FrameworkShared => "framework, shared transactions",
             Self::FrameworkInOrder => "framework, shared, ordered by account",
             Self::FrameworkBatches => "framework, batch handler, 100",
@@ -88,7 +88,7 @@ impl Variant {
         }
     }
 
-    /// How many times as many messages as the base it gets, so that its runs are not too short to be measured.
+    /// Returns a multiplier for the number of messages, so that fast variants run long enough to be measured.
     pub(crate) const fn scale(self, path: Path) -> usize {
         match (self, path) {
             (Self::SetBased | Self::PgbenchSetBased | Self::FrameworkBatches, Path::Direct) => 8,

@@ -1,4 +1,4 @@
-//! A stored endpoint beside an axum handler that does one insert.
+//! Compares a stored webhook endpoint with an axum handler that does one insert.
 
 mod load;
 
@@ -26,16 +26,17 @@ use crate::workload::{OrderPlaced, Work};
 use crate::{Result, framework, stored};
 
 pub(crate) const ABOUT: &str = "\
-Requests until their 200, over 64 connections that each send the next one at once. Every variant runs in `axum::serve`, \
-checks an HMAC and answers after a commit. By hand: one `INSERT .. ON CONFLICT DO NOTHING` of id and body, which nothing \
-ever processes. Pools have the defaults of sqlx, so they ping a connection each time they hand it out.
+Measures requests until their 200 response, over 64 connections that each send requests back to back. Every
+variant runs in `axum::serve`, verifies an HMAC and responds after a commit. The hand-written endpoint stores
+the id and body with one `INSERT .. ON CONFLICT DO NOTHING` and never processes them. Pools use sqlx's defaults,
+so they ping a connection on every acquire.
 
-The framework has its defaults and a pool of 10. With its handlers held back until the last answer \
-it does the same job as the base. With them running they take their part of the same cores, but need not keep up: what \
-is left at the last answer is processed off the clock. The delay is in front of the database; the client's time includes \
-that of the sender.";
+The framework uses its defaults and a pool of 10. With its handlers blocked until the last response, it does the
+same work as the baseline. With its handlers running, they compete for the same cores but do not have to keep
+up: messages that remain after the last response are not timed. Latency is added in front of the database.
+Client time includes the sender's.";
 
-/// The default of sqlx.
+/// sqlx's default.
 const POOL: u32 = 10;
 
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +50,7 @@ enum Variant {
 const VARIANTS: [(Variant, &str); 4] = [
     (Variant::ByHand, "by hand, pool of 10"),
     (Variant::LargePool, "by hand, pool of 64"),
-    (Variant::HeldBack, "framework, stored, handlers held back"),
+    (Variant::HeldBack, "framework, stored, handlers blocked"),
     (Variant::Running, "framework, stored, handlers running"),
 ];
 
@@ -77,7 +78,7 @@ impl Variant {
     }
 }
 
-/// Rates and latencies, of the same runs.
+/// Returns throughput and latency, measured in the same runs.
 pub(crate) async fn tables(
     database: &mut Database,
     options: &Options,
@@ -87,7 +88,7 @@ pub(crate) async fn tables(
     let requests = trial.messages_in(options.seconds);
     let title = format!("Webhooks, {}", path.name());
     let mut times = latencies::Table {
-        title: format!("{title}: until the answer"),
+        title: format!("{title}: response time"),
         base: "the pool of 10",
         names: VARIANTS.map(|(_, name)| name),
         rounds: Vec::new(),

@@ -1,4 +1,4 @@
-//! What every variant does: the same messages and the same two business statements.
+//! The workload of every variant: the same messages and the same two statements.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use sqlx::PgConnection;
 
 use crate::Result;
 
-/// The name under which every variant claims.
+/// The consumer name in every variant's claims.
 pub(crate) const CONSUMER: &str = "bench";
 
 pub(crate) const ACCOUNTS: i64 = 1_000;
@@ -19,11 +19,11 @@ pub(crate) const ACCOUNTS: i64 = 1_000;
 pub(crate) struct OrderPlaced {
     pub(crate) account: i64,
     pub(crate) amount: i64,
-    /// Brings the payload to the size of an ordinary event.
+    /// Pads the payload to the size of a typical event.
     pub(crate) note: String,
 }
 
-/// The business of one message: a ledger row and a balance.
+/// Applies one message: inserts a ledger row and updates a balance.
 macro_rules! book {
     ($order:expr, $id:expr, $executor:expr) => {{
         let order: &$crate::workload::OrderPlaced = &$order;
@@ -42,8 +42,7 @@ macro_rules! book {
 }
 pub(crate) use book;
 
-/// The business of many messages at once: the accounts are locked in their order, so that two of these cannot wait for
-/// each other.
+/// Applies many messages. Locks the accounts in sorted order, so that two such transactions cannot deadlock.
 pub(crate) async fn book_together(
     orders: &[(&str, &OrderPlaced)],
     conn: &mut PgConnection,
@@ -79,7 +78,7 @@ pub(crate) async fn book_together(
     Ok(())
 }
 
-/// Messages in memory, and how far they were taken.
+/// Messages in memory, and a cursor over them.
 #[derive(Debug)]
 pub(crate) struct Work {
     messages: Vec<Envelope>,
@@ -87,7 +86,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// `count` orders with ids in the form of a UUID, over all accounts.
+    /// Creates `count` orders with UUID-style ids, spread over all accounts.
     pub(crate) fn of(count: usize) -> Result<Arc<Self>> {
         let mut random = fastrand::Rng::new();
         let messages = (0..count)
@@ -124,26 +123,26 @@ impl Work {
         &self.messages
     }
 
-    /// The next message that nobody took.
+    /// Takes the next message.
     pub(crate) fn take(&self) -> Option<&Envelope> {
         self.messages
             .get(self.taken.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The next messages that nobody took, at most so many; none: all were taken.
+    /// Takes up to the given number of messages, if any are left.
     pub(crate) fn take_together(&self, most: usize) -> &[Envelope] {
         let first = self.taken.fetch_add(most, Ordering::Relaxed);
         let rest = self.messages.get(first..).unwrap_or_default();
         &rest[..rest.len().min(most)]
     }
 
-    /// Nothing counts as taken any more: the same messages come a second time.
+    /// Resets the cursor, so that the same messages are delivered again.
     pub(crate) fn rewind(&self) {
         self.taken.store(0, Ordering::Relaxed);
     }
 }
 
-/// The id and the decoded payload, for the variants that do this by hand.
+/// Returns the id and the decoded payload, for the hand-written variants.
 pub(crate) fn read(message: &Envelope) -> Result<(&str, OrderPlaced)> {
     let id = message.id.as_deref().ok_or("a message without an id")?;
     Ok((id, serde_json::from_slice(&message.payload)?))

@@ -1,7 +1,7 @@
-//! One run of one job queue, for the benchmark that starts this program.
+//! Runs one job queue once, on behalf of the benchmark.
 //!
-//! It reads a [`Run`] as JSON, makes the queue's tables anew, and prints `started` before the first job is added and
-//! `done` when the last effect is committed. The benchmark takes the time between the two, and checks the effects.
+//! Reads a [`Run`] as JSON and recreates the queue's tables. Prints `started` before enqueuing the first job, and
+//! `done` after the last effect is committed. The benchmark measures the time between the two and checks the effects.
 
 mod on_apalis;
 mod on_graphile;

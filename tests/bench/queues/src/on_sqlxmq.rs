@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::run::{Job, Result, Run, TOGETHER, booked, pool};
 
-/// What `JobBuilder::spawn` sends for one job, for many.
+/// A bulk version of the statement that `JobBuilder::spawn` sends.
 const ADD: &str = "SELECT mq_insert(array_agg(\
     (gen_random_uuid(), '0 s', 4, '30 s', '', '', NULL, false, 'charge', NULL, job)::mq_new_t)) \
     FROM unnest($1::bytea[]) AS job";
@@ -27,7 +27,7 @@ pub async fn measure(run: &'static Run) -> Result<()> {
     let url = format!("{}&options[search_path]=sqlxmq,public", run.url);
     let pool = pool!(sqlx08, run, &url);
     migrate(&pool).await?;
-    // It fetches only as many jobs as it may start: so it may start many, and they take turns.
+    // sqlxmq fetches only as many jobs as it may start, so allow many and limit the concurrency separately.
     let turns = Arc::new(Semaphore::new(run.concurrency));
     let (fail, mut failures) = mpsc::unbounded_channel();
     let _runner = JobRunnerOptions::new(&pool, move |current| {
@@ -58,7 +58,7 @@ pub async fn measure(run: &'static Run) -> Result<()> {
     .await
 }
 
-/// The crate has its migrations only as files among its sources.
+/// sqlxmq ships its migrations only as files in its source package.
 async fn migrate(pool: &PgPool) -> Result<()> {
     let folder = std::env::var("SQLXMQ_MIGRATIONS")
         .map_err(|_| "SQLXMQ_MIGRATIONS is not set: run `tests/bench/run`")?;

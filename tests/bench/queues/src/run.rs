@@ -1,4 +1,4 @@
-//! What is the same for every queue: the jobs, their business, the pool, and when a run starts and ends.
+//! The parts that all queues share: the jobs, the workload, the pool, and the start and end of a run.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,10 +12,10 @@ pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + S
 /// How many jobs are added, and fetched, with one statement.
 pub const TOGETHER: usize = 100;
 
-/// Time for a worker to register and to listen, which is not counted.
+/// Time for a worker to register and start listening. It is not measured.
 const SETTLING: Duration = Duration::from_millis(100);
 
-/// Time for the benchmark to read the processor time of the connections, and to end this process.
+/// Time for the benchmark to read the connections' CPU time and to kill this process.
 const LINGERING: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Deserialize)]
@@ -23,9 +23,9 @@ pub struct Run {
     pub queue: String,
     pub url: String,
     pub concurrency: usize,
-    /// Whether the handler claims the message first, as the loop written by hand does.
+    /// Whether the handler claims the message first, like the hand-written loop.
     pub claims: bool,
-    /// Whether jobs are added as a consumer gets them, one by one, by as many tasks as there are handlers.
+    /// Whether jobs are enqueued one by one, as a consumer receives them. There is one enqueuing task per handler.
     pub one_by_one: bool,
     jobs: Vec<Job>,
     #[serde(skip)]
@@ -83,8 +83,8 @@ impl Run {
     }
 }
 
-/// An open pool of that version of sqlx, which never makes a queue wait: no ping before a connection is used, and a
-/// second connection for each handler and each task that adds, while its first is being returned.
+/// Opens a pool, with the given version of sqlx, that never makes a queue wait. It does not ping connections, and each
+/// handler and enqueuing task has a spare connection while its first is being returned.
 macro_rules! pool {
     ($sqlx:ident, $run:expr, $url:expr) => {{
         let tasks = u32::try_from($run.concurrency)? * if $run.one_by_one { 2 } else { 1 };
@@ -99,7 +99,7 @@ macro_rules! pool {
 }
 pub(crate) use pool;
 
-/// A transaction of that version of sqlx with the business of one job, still to be committed.
+/// Applies one job in a transaction of the given version of sqlx, and returns it uncommitted.
 macro_rules! booked {
     ($sqlx:ident, $run:expr, $pool:expr, $job:expr) => {{
         let mut tx = $pool.begin().await?;

@@ -1,11 +1,9 @@
-//! A TCP proxy on loopback that holds back everything for a fixed time, each way: the network to a database on another
-//! machine.
+//! A loopback TCP proxy that adds a fixed delay in each direction, to simulate a database on another machine.
 //!
-//! `delay_proxy HOST:PORT MICROSECONDS` prints the port that it listens on, and ends when its input ends.
+//! `delay_proxy HOST:PORT MICROSECONDS` prints the port that it listens on, and exits when its stdin is closed.
 //!
-//! A program of its own, so that its processor time is not taken for that of what is measured. One thread waits for
-//! bytes and for the time of the oldest ones: as the delay is the same for all, what came first goes first, and any
-//! number of bytes can be on their way.
+//! It is a separate program so that its CPU time is not measured. The delay is constant, so a single thread with one
+//! FIFO queue can serve any number of bytes in transit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read as _, Write as _};
@@ -29,12 +27,16 @@ fn main() -> ExitCode {
 fn serve(
     mut arguments: impl Iterator<Item = String>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let mut argument = || arguments.next().ok_or("give HOST:PORT and MICROSECONDS");
+    let mut argument = || {
+        arguments
+            .next()
+            .ok_or("usage: delay_proxy HOST:PORT MICROSECONDS")
+    };
     let target = argument()?.parse()?;
     let delay = Duration::from_micros(argument()?.parse()?);
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     println!("{}", listener.local_addr()?.port());
-    // Else the kernel adds up to 50 microseconds to every wait.
+    // By default the kernel adds up to 50 microseconds to every wait.
     rustix::thread::set_current_timer_slack(NonZeroU64::new(1))?;
     Proxy::new(target, delay).run(&listener, &io::stdin())?;
     Ok(())
@@ -44,11 +46,11 @@ fn serve(
 struct Pipe {
     from: TcpStream,
     to: TcpStream,
-    /// Nothing more comes; what came may still be on its way.
+    /// The sender has finished, but earlier bytes may still be in transit.
     ended: bool,
 }
 
-/// Bytes on their way; none: the end of the direction.
+/// Bytes in transit. An empty chunk marks the end of the stream.
 struct Chunk {
     due: Instant,
     pipe: u64,
@@ -76,7 +78,7 @@ impl Proxy {
         }
     }
 
-    /// Until `lifeline` ends.
+    /// Runs until `lifeline` is closed.
     fn run(mut self, listener: &TcpListener, lifeline: &impl std::os::fd::AsFd) -> io::Result<()> {
         loop {
             self.send_what_is_due();
@@ -123,7 +125,7 @@ impl Proxy {
 
     fn accept(&mut self, listener: &TcpListener) -> io::Result<()> {
         let (client, _) = listener.accept()?;
-        // A server that refuses is what the client then sees: its connection ends.
+        // If the server refuses the connection, the client's connection is closed.
         let Ok(server) = TcpStream::connect(self.target) else {
             return Ok(());
         };
@@ -159,7 +161,7 @@ impl Proxy {
             let Some(pipe) = self.pipes.get_mut(&chunk.pipe) else {
                 continue;
             };
-            // Waits when the receiver's buffer is full, which no client here lets happen.
+            // This blocks if the receiver's buffer is full, which does not happen in the benchmark.
             if chunk.bytes.is_empty() || pipe.to.write_all(&chunk.bytes).is_err() {
                 let _ = pipe.to.shutdown(Shutdown::Write);
                 self.pipes.remove(&chunk.pipe);

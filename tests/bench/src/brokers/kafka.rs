@@ -20,7 +20,7 @@ use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
 
-/// How long the broker may take to answer.
+/// The timeout of requests to the broker.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// The header in which the publisher puts the id.
@@ -47,7 +47,7 @@ impl Kafka {
         (0..).take(WORKERS)
     }
 
-    /// A new topic, of which the group has read nothing.
+    /// Creates a new topic with no committed offsets.
     pub(super) async fn make_topic(&mut self) -> Result<()> {
         self.topic = unique();
         let partitions = i32::try_from(WORKERS)?;
@@ -70,7 +70,7 @@ impl Kafka {
         Cluster::new(&self.brokers).publisher()
     }
 
-    /// Asks, on the thread that calls it, how many records the group is done with.
+    /// Returns the number of records that the group has committed. Blocks the calling thread.
     pub(super) fn done(&self) -> Result<impl FnMut() -> Result<usize> + Send + 'static> {
         let group: BaseConsumer = Self::config(&self.brokers, &self.topic).create()?;
         let mut asked = TopicPartitionList::new();
@@ -88,7 +88,7 @@ impl Kafka {
         })
     }
 
-    /// A reader of one partition from its beginning.
+    /// Creates a consumer that reads one partition from its beginning.
     fn reader(&self, partition: i32) -> Result<StreamConsumer> {
         let reader: StreamConsumer = Self::config(&self.brokers, &self.topic).create()?;
         let mut from = TopicPartitionList::new();
@@ -99,7 +99,7 @@ impl Kafka {
 }
 
 impl Broker for Kafka {
-    const PLACE: &'static str = "four partitions of Kafka";
+    const PLACE: &'static str = "four Kafka partitions";
     const BY_HAND: &'static str = "by hand: rdkafka, pool, one message per transaction";
 
     type Source = KafkaSource;
@@ -116,7 +116,7 @@ impl Broker for Kafka {
     async fn fill(&mut self, work: &Work) -> Result<()> {
         self.make_topic().await?;
         let publisher = self.publisher();
-        // In turn for each worker.
+        // Distribute the messages over the workers' partitions.
         let keyed = work.messages().iter().map(|message| {
             let id = message.id.clone().unwrap_or_default();
             Cow::Owned(message.clone().key(id))
@@ -154,7 +154,7 @@ impl Broker for Kafka {
         }
         until(done, &mut workers).await?;
         workers.shutdown().await;
-        // Behind the commits that are on their way.
+        // This commit is queued after the asynchronous ones.
         let commit = move || {
             readers
                 .iter()

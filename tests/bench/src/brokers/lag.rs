@@ -1,4 +1,4 @@
-//! How far a group of Kafka is behind its topic while messages come at a steady pace that one worker can keep up with.
+//! Measures a Kafka consumer group's lag at a steady rate that one worker can sustain.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::results::Spread;
 use crate::workload::Work;
 use crate::{Result, framework};
 
-/// Workers, on four partitions.
+/// The numbers of workers to try. The topic always has four partitions.
 const CONCURRENCY: [usize; 3] = [1, 4, 16];
 
 /// The time between two messages.
@@ -25,10 +25,10 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 const MESSAGES: usize = 750;
 
-/// How often it is looked at.
+/// How often the lag is sampled.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Records that were published and not committed, each time that it was looked at.
+/// Samples of the number of records that were published but not yet committed.
 #[derive(Debug)]
 pub(crate) struct Lag(Vec<(usize, Vec<f64>)>);
 
@@ -68,7 +68,7 @@ async fn run(kafka: &mut Kafka, database: &mut Database, workers: usize) -> Resu
     let mut done = kafka.done()?;
     let publisher = Arc::new(kafka.publisher());
     let publishing = async {
-        // The first one tells when the group is there.
+        // The first message shows that the group has formed.
         let (first, others) = work.messages().split_first().ok_or("no messages")?;
         publisher.publish(kafka.topic(), first).await?;
         acks.first().await;
@@ -123,9 +123,9 @@ impl fmt::Display for Lag {
         let pace = 1.0 / PAUSE.as_secs_f64();
         writeln!(
             f,
-            "### Records behind, four partitions of Kafka, {pace:.0} messages/s\n"
+            "### Consumer lag in records, four Kafka partitions, {pace:.0} messages/s\n"
         )?;
-        writeln!(f, "| workers | least / median / most |")?;
+        writeln!(f, "| workers | min / median / max |")?;
         writeln!(f, "|---|---|")?;
         for (workers, lags) in &self.0 {
             writeln!(f, "| {workers} | {} |", Spread::of(lags.iter().copied()))?;

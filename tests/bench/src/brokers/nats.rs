@@ -1,4 +1,4 @@
-//! NATS JetStream: a stream in files and a durable pull consumer.
+//! NATS JetStream: a file-backed stream and a durable pull consumer.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ async fn connected(url: &str) -> Result<jetstream::Context> {
 }
 
 impl Broker for Nats {
-    const PLACE: &'static str = "a stream of NATS JetStream";
+    const PLACE: &'static str = "a NATS JetStream stream";
     const BY_HAND: &'static str = "by hand: async-nats, pool, one message per transaction";
 
     type Source = JetStreamSource;
@@ -110,7 +110,7 @@ impl Broker for Nats {
                         &message.payload,
                     )
                     .await?;
-                    // The framework waits for the server's answer as well.
+                    // The framework also waits for the server to confirm each ack.
                     message.double_ack().await?;
                     acks.one();
                 }

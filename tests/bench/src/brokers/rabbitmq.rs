@@ -33,7 +33,7 @@ pub(crate) struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// A publisher that is connected and has its channels open, and a new empty queue for it.
+    /// Creates an empty queue and a connected publisher with open channels.
     pub(crate) async fn publisher(&mut self, path: Path) -> Result<(RabbitMqPublisher, String)> {
         let url = match path {
             Path::Direct => &self.url,
@@ -52,7 +52,7 @@ impl RabbitMq {
         Ok((publisher, self.queue.clone()))
     }
 
-    /// Deletes the queue, which must have so many messages.
+    /// Deletes the queue and checks that it held `expected` messages.
     pub(crate) async fn check_holds(&mut self, expected: usize) -> Result<()> {
         match self.delete().await? as usize {
             found if found == expected => Ok(()),
@@ -60,7 +60,7 @@ impl RabbitMq {
         }
     }
 
-    /// How many messages it had.
+    /// Returns the number of messages that the queue held.
     async fn delete(&mut self) -> Result<u32> {
         Ok(self
             .channel
@@ -70,7 +70,7 @@ impl RabbitMq {
 }
 
 impl Broker for RabbitMq {
-    const PLACE: &'static str = "a quorum queue of RabbitMQ";
+    const PLACE: &'static str = "a RabbitMQ quorum queue";
     const BY_HAND: &'static str = "by hand: lapin, pool, one message per transaction";
 
     type Source = RabbitMqSource;
@@ -151,7 +151,7 @@ impl Broker for RabbitMq {
         }
         until(done, &mut workers).await?;
         connection.close(200, "done".into()).await?;
-        // They end with the connection, or with the error that this is to them.
+        // The workers end when the connection closes, possibly with an error.
         workers.shutdown().await;
         Ok(())
     }

@@ -35,7 +35,7 @@ impl Redis {
 }
 
 impl Broker for Redis {
-    const PLACE: &'static str = "a stream of Redis";
+    const PLACE: &'static str = "a Redis stream";
     const BY_HAND: &'static str = "by hand: redis, pool, one message per transaction";
 
     type Source = RedisSource;

@@ -23,7 +23,7 @@ pub(crate) struct Sqs {
 }
 
 impl Sqs {
-    /// Receives ten, processes each, and deletes them in one request, until nothing comes.
+    /// Receives ten messages, processes each and deletes them in one request. Repeats until the queue is empty.
     async fn work(self, pool: PgPool, acks: Arc<Acks>) -> Result<()> {
         let receive = self.client.receive_message().queue_url(&self.url);
         let receive = receive
@@ -42,7 +42,7 @@ impl Sqs {
                     .id(place.to_string())
                     .set_receipt_handle(message.receipt_handle.clone());
                 delete = delete.entries(entry.build()?);
-                // The framework's acks count before their delete as well.
+                // The framework's acks are also counted before the delete request.
                 acks.one();
             }
             delete.send().await?;
@@ -52,8 +52,9 @@ impl Sqs {
 }
 
 impl Broker for Sqs {
-    const PLACE: &'static str = "a queue of an emulator of SQS";
-    const BY_HAND: &'static str = "by hand: aws-sdk-sqs in tens, pool, one message per transaction";
+    const PLACE: &'static str = "an emulated SQS queue";
+    const BY_HAND: &'static str =
+        "by hand: aws-sdk-sqs in batches of 10, pool, one message per transaction";
 
     type Source = SqsSource;
 
@@ -86,7 +87,7 @@ impl Broker for Sqs {
     }
 
     fn source(&self) -> SqsSource {
-        // The last polls must not last into the next run.
+        // The final polls must not overlap the next run.
         let source = Service::new(self.client.clone()).queue(&self.url);
         source.wait_time(std::time::Duration::from_secs(1))
     }

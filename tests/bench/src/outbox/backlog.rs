@@ -1,4 +1,4 @@
-//! A relay that works off a backlog, beside a publisher that has its messages in memory.
+//! Compares a relay that drains a backlog with a publisher that has its messages in memory.
 
 use inbox_runtime::brokers::Publisher as _;
 use inbox_runtime::{Inbox, Publish as _};

@@ -1,4 +1,4 @@
-//! Handlers that publish one message each, beside an insert and a polling publisher written by hand.
+//! Compares handlers that publish one message each with a hand-written insert and polling publisher.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub(super) async fn charge(
     Ok(())
 }
 
-/// Waits until the relay has so many confirms.
+/// Waits until the relay has received the given number of confirms.
 pub(super) async fn sent(monitor: Monitor, messages: usize) {
     while monitor
         .relay()

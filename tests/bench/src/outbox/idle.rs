@@ -1,4 +1,4 @@
-//! How long a single message takes from its commit to the broker's confirm.
+//! Measures the latency from a message's commit to the broker's confirm.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::workload::Work;
 use crate::{Result, progress};
 
 const PAUSE: Duration = Duration::from_millis(20);
-/// The first ones find nothing prepared yet.
+/// The first messages prepare the statements and are not measured.
 const WARM_UP: usize = 20;
 
 pub(crate) async fn table(
@@ -40,7 +40,7 @@ pub(crate) async fn table(
         names: [
             "bare publisher",
             "relay, from a handler",
-            "relay, from a transaction of the application",
+            "relay, from an application transaction",
         ],
         rounds,
     })

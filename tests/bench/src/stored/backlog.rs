@@ -1,4 +1,4 @@
-//! An ordered stored handler on a table of a million open rows, beside the same on a small table.
+//! Compares an ordered stored handler on a table of a million unfinished rows and on a small table.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,26 +18,27 @@ use crate::workload::{ACCOUNTS, CONSUMER, Work};
 use crate::{Result, progress};
 
 pub(crate) const ABOUT: &str = "\
-An ordered stored handler, one message per transaction, on loopback. The small table has a fiftieth of the rows and of \
-the aggregates. Stale statistics are from a time when every row was done. Nothing is vacuumed. The statements are those \
-that the inbox sent in one more run, in which it also received messages, as `auto_explain` saw them: the median time of \
-execution, the most pages that one execution touched, and every index (`inbox_messages_..`) or scan that a plan for the \
-large table had.";
+Runs an ordered stored handler on loopback, with one message per transaction. The small table has 1/50 of the
+rows and ordering keys. Stale statistics were collected when every row was done. Nothing is vacuumed.
+
+The statements were recorded with `auto_explain` in an additional run, during which the inbox also received
+messages. Each cell shows the median execution time and the most pages that one execution touched. The last
+column lists every index (without the prefix `inbox_messages_`) and scan in the plans for the large table.";
 
 const LARGE: usize = 1_000_000;
 const SMALL: usize = LARGE / 50;
 /// How many messages arrive while plans are recorded.
 const ARRIVING: usize = 200;
 
-/// How the rows are spread over a tenth as many aggregates.
+/// How the rows are distributed. There is one ordering key per ten rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     Even,
-    /// The older half is of one aggregate. The others are not due, so that it is the one that is measured.
+    /// The older half of the rows share one key. Only that key is due, so only it is measured.
     Skewed,
 }
 
-/// Each with the statement that leads there from the one before.
+/// The states of the planner's statistics, each with the statement that produces it from the previous one.
 const STATISTICS: [(&str, &str); 3] = [
     ("stale statistics", ""),
     (
@@ -68,8 +69,8 @@ pub(crate) async fn table(
     shape: Shape,
 ) -> Result<Table> {
     let title = match shape {
-        Shape::Even => "1,000,000 open rows over 100,000 aggregates",
-        Shape::Skewed => "The same, with 500,000 of them in the only aggregate that is due",
+        Shape::Even => "1,000,000 unfinished rows over 100,000 ordering keys",
+        Shape::Skewed => "The same table, with 500,000 rows under the only key that is due",
     };
     progress::tell(format_args!("{title}"));
     let small = [("small table", "ANALYZE inbox_messages")];
@@ -102,7 +103,7 @@ pub(crate) async fn table(
     Ok(Table { title, columns })
 }
 
-/// Writes the rows that receipts would write, after the statistics were taken of a table without open ones.
+/// Collects statistics while no row is unfinished, then inserts rows as if the inbox had stored them.
 async fn fill(database: &mut Database, shape: Shape, rows: usize) -> Result<()> {
     let aggregates = rows / 10;
     let (crowded, others_due) = match shape {
@@ -137,7 +138,7 @@ async fn fill(database: &mut Database, shape: Shape, rows: usize) -> Result<()> 
     database.checkpoint().await
 }
 
-/// Runs an inbox for a time. Returns how many messages it has processed in all, and how many in a second.
+/// Runs an inbox for a fixed time. Returns the number of messages processed and the rate per second.
 async fn work(database: &Database, options: &Options, arriving: usize) -> Result<(usize, f64)> {
     let concurrency = options.main_concurrency();
     let connections = u32::try_from(concurrency + MORE_CONNECTIONS)?;
@@ -151,7 +152,7 @@ async fn work(database: &Database, options: &Options, arriving: usize) -> Result
         .build()
         .await?;
     let (monitor, mut per_second) = (inbox.monitor(), 0.0);
-    // However long the runs are asked to be, the small table must not run dry.
+    // The small table must not run out of rows, regardless of `--seconds`.
     let enough = handlers::processed(inbox.monitor(), SMALL / 2 / (options.rounds + 1));
     let measuring = async {
         let started = Instant::now();

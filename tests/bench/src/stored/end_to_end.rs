@@ -1,4 +1,4 @@
-//! Receive, store, process: stored handlers beside the loop written by hand and beside job queues.
+//! Compares stored handlers with the hand-written loop and with job queues, from receiving to committing.
 
 use inbox_runtime::Inbox;
 
@@ -15,17 +15,23 @@ use crate::workload::Work;
 use crate::{Result, by_hand, framework};
 
 pub(crate) const ABOUT: &str = "\
-From the first message received until the last effect is committed; storing and processing overlap. The loop by hand \
-stores nothing. The framework has its defaults unless a setting is named; with them ordered messages share transactions.
+Measures the time from receiving the first message to committing the last effect. Storing and processing
+overlap. The hand-written loop stores nothing. The framework uses its defaults unless a setting is named; by
+default, ordered messages share transactions.
 
-The job queues (apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq 0.6.0; see `tests/bench/queues`) run as many \
-handlers at once and are tuned: they fetch 100 at once, and their pools have connections to spare and do not ping before \
-use. Fed one by one, as a plain consumer does it, as many tasks add one job with each statement, by the call for a single job (apalis has none). Fed in bulk, one task adds \
-100 (sqlxmq: through its SQL function); gathering them from a broker is left to the user. No job has a key against \
-duplicates. apalis and graphile_worker complete jobs in batches, after the handler's commit, and \
-the last completions are not waited for. So as they are, all three repeat the effect of a message that is delivered \
-twice, and these two also after a crash. With a claim, the handler is the loop by hand, and the promise that of the \
-framework.";
+The job queues are apalis-postgres 1.0.0, graphile_worker 0.14.1 and sqlxmq 0.6.0 (see `tests/bench/queues`).
+They run the same number of concurrent handlers as the framework, and they are tuned: they fetch 100 jobs at a
+time, and their pools have spare connections and do not ping them before use.
+
+- **Enqueued one by one:** as in a plain consumer, each statement adds one job. There is one enqueuing task per
+  handler.
+- **Enqueued in bulk:** one task adds 100 jobs per statement (for sqlxmq, through its SQL function). An
+  application would have to collect these batches from the broker itself.
+- **With a claim:** the job's handler is the hand-written loop, which gives the same guarantee as the framework.
+
+Jobs have no deduplication key, so without a claim all three queues repeat the effect of a message that is
+delivered twice. apalis and graphile_worker can also repeat it after a crash, because they complete jobs in
+batches after the handler commits. The benchmark does not wait for their last completions.";
 
 #[derive(Debug, Clone, Copy)]
 enum Variant {
@@ -41,15 +47,15 @@ enum Variant {
 #[rustfmt::skip]
 const VARIANTS: [(Variant, &str); 15] = [
     (Variant::ByHand, "by hand, pool"),
-    (Variant::Queue("apalis-postgres", Usage::OneByOne), "apalis-postgres, fed one by one"),
-    (Variant::Queue("graphile_worker", Usage::OneByOne), "graphile_worker, fed one by one"),
-    (Variant::Queue("sqlxmq", Usage::OneByOne), "sqlxmq, fed one by one"),
-    (Variant::Queue("apalis-postgres", Usage::InBulk), "apalis-postgres, fed in bulk"),
-    (Variant::Queue("graphile_worker", Usage::InBulk), "graphile_worker, fed in bulk"),
-    (Variant::Queue("sqlxmq", Usage::InBulk), "sqlxmq, fed in bulk"),
-    (Variant::Queue("apalis-postgres", Usage::Claiming), "apalis-postgres, fed in bulk, with a claim"),
-    (Variant::Queue("graphile_worker", Usage::Claiming), "graphile_worker, fed in bulk, with a claim"),
-    (Variant::Queue("sqlxmq", Usage::Claiming), "sqlxmq, fed in bulk, with a claim"),
+    (Variant::Queue("apalis-postgres", Usage::OneByOne), "apalis-postgres, enqueued one by one"),
+    (Variant::Queue("graphile_worker", Usage::OneByOne), "graphile_worker, enqueued one by one"),
+    (Variant::Queue("sqlxmq", Usage::OneByOne), "sqlxmq, enqueued one by one"),
+    (Variant::Queue("apalis-postgres", Usage::InBulk), "apalis-postgres, enqueued in bulk"),
+    (Variant::Queue("graphile_worker", Usage::InBulk), "graphile_worker, enqueued in bulk"),
+    (Variant::Queue("sqlxmq", Usage::InBulk), "sqlxmq, enqueued in bulk"),
+    (Variant::Queue("apalis-postgres", Usage::Claiming), "apalis-postgres, enqueued in bulk, with a claim"),
+    (Variant::Queue("graphile_worker", Usage::Claiming), "graphile_worker, enqueued in bulk, with a claim"),
+    (Variant::Queue("sqlxmq", Usage::Claiming), "sqlxmq, enqueued in bulk, with a claim"),
     (Variant::Stored, "framework, stored, one message per transaction"),
     (Variant::Flushing, "framework, stored, one message per transaction, `ack_after_flush()`"),
     (Variant::Shared, "framework, stored, `messages_per_transaction(8)`"),
@@ -96,7 +102,7 @@ pub(crate) async fn table(database: &mut Database, options: &Options, path: Path
             Variant::Queue(_, Usage::OneByOne | Usage::InBulk) => (messages, 0),
             _ => (messages, messages),
         };
-        // The base has the pool that it has in every other table.
+        // The baseline has the same pool as in the other tables.
         let more = match variant {
             Variant::ByHand => 1,
             _ => MORE_CONNECTIONS,

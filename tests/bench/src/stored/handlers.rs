@@ -1,4 +1,4 @@
-//! The business of every other variant, in stored handlers.
+//! The common workload, as stored handlers.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use sqlx::Postgres;
 use crate::framework;
 use crate::workload::OrderPlaced;
 
-/// What an inbox with stored handlers needs beside a connection for each worker.
+/// The connections that stored mode needs in addition to one per worker.
 pub(super) const MORE_CONNECTIONS: usize = 3;
 
 /// The default, which `messages_per_transaction(1)` would lower.
@@ -37,7 +37,7 @@ pub(super) async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> s
     framework::post(orders, tx).await
 }
 
-/// Waits until so many effects are committed: the ack of a stored message does not tell.
+/// Waits until the given number of effects are committed. A stored message is acked before its handler runs.
 pub(crate) async fn processed(monitor: Monitor, messages: usize) {
     while monitor.total().processed < messages as u64 {
         tokio::time::sleep(Duration::from_millis(5)).await;

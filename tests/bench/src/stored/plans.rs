@@ -1,4 +1,4 @@
-//! The plans that the server really used on `inbox_messages`, from what `auto_explain` writes into its log.
+//! Reads the server's actual query plans for `inbox_messages` from the `auto_explain` log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +11,7 @@ use crate::Result;
 use crate::database::{DATABASE, Database};
 use crate::results::Spread;
 
-/// Where `tests/services` has it.
+/// The log file's location under `tests/services`.
 const LOG: &str = "current_setting('data_directory') || '/../log'";
 
 const SETTINGS: [&str; 6] = [
@@ -23,25 +23,28 @@ const SETTINGS: [&str; 6] = [
     "auto_explain.log_timing = off",
 ];
 
-/// A statement is called by the first of these that it contains, or else `other`.
+/// A statement is named after the first fragment that it contains, or `other`.
 const NAMES: [(&str, &str); 11] = [
     ("inbox_lease", "lease"),
     ("inbox_done", "handler: mark as done"),
     ("inbox_history", "handler: history"),
-    ("LATERAL", "advance: find the next heads"),
-    ("CASE WHEN stored_at >", "advance: make them pending"),
-    ("SET claimed_at = NULL", "advance: pass the turn on"),
-    ("payload_hash", "receipt: what is known"),
-    ("INSERT INTO", "receipt: insert"),
+    ("LATERAL", "advance: find each key's next row"),
+    ("CASE WHEN stored_at >", "advance: make those rows pending"),
+    (
+        "SET claimed_at = NULL",
+        "advance: mark the keys as advanced",
+    ),
+    ("payload_hash", "receive: look up known ids"),
+    ("INSERT INTO", "receive: insert"),
     ("ORDER BY next_attempt_at LIMIT 1", "poll"),
     ("ORDER BY claimed_at", "reaper"),
-    ("AND stored_at >", "start: look for dates in the future"),
+    ("AND stored_at >", "startup: find future timestamps"),
 ];
 
-/// By the statement's name.
+/// Executions by statement name.
 pub(super) type Plans = BTreeMap<&'static str, Executions>;
 
-/// Displays as their median time, and the most pages that one has touched.
+/// Displayed as the median time and the maximum number of pages touched.
 #[derive(Debug, Default)]
 pub(super) struct Executions {
     milliseconds: Vec<f64>,
@@ -56,7 +59,7 @@ impl fmt::Display for Executions {
     }
 }
 
-/// The plans of the connections that `run` opens.
+/// Records the plans of the connections that `run` opens.
 pub(super) async fn of<T>(
     database: &mut Database,
     run: impl AsyncFnOnce(&Database) -> Result<T>,
@@ -112,7 +115,7 @@ fn nodes(plan: &Value) -> Vec<&Value> {
     below.flat_map(nodes).chain([plan]).collect()
 }
 
-/// How a node reads `inbox_messages`, if it does, or that it sorts.
+/// Describes a plan node that reads `inbox_messages` or sorts.
 fn scan(node: &Value) -> Option<String> {
     let index = || node["Index Name"].as_str()?.strip_prefix("inbox_messages_");
     match node["Node Type"].as_str()? {

@@ -15,9 +15,9 @@ use crate::workload::read;
 /// How a queue is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Usage {
-    /// Each message is added by itself.
+    /// Each job is enqueued separately.
     OneByOne,
-    /// Many are added with one statement.
+    /// Many jobs are enqueued with one statement.
     InBulk,
     /// In bulk, and the handler claims each message first.
     Claiming,
@@ -44,16 +44,25 @@ pub(super) async fn run(setting: &Setting, queue: &str, usage: Usage) -> Result<
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| format!("{program}: {error}"))?;
-    let client = Pid(process.id().ok_or("it has ended")?);
-    let mut input = process.stdin.take().ok_or("it has no input")?;
+    let client = Pid(process.id().ok_or("the queue's process has exited")?);
+    let mut input = process
+        .stdin
+        .take()
+        .ok_or("the queue's process has no stdin")?;
     input.write_all(&serde_json::to_vec(&run)?).await?;
     drop(input);
-    let mut lines = BufReader::new(process.stdout.take().ok_or("it has no output")?).lines();
+    let mut lines = BufReader::new(
+        process
+            .stdout
+            .take()
+            .ok_or("the queue's process has no stdout")?,
+    )
+    .lines();
 
-    lines.next_line().await?.ok_or("it did not start")?;
+    lines.next_line().await?.ok_or("the queue did not start")?;
     let stopwatch = Stopwatch::start(Some(setting.server))?;
     let before = family_time(client)?;
-    lines.next_line().await?.ok_or("it did not finish")?;
+    lines.next_line().await?.ok_or("the queue did not finish")?;
     let taken = stopwatch.stop(setting.work.count())?;
     let client = family_time(client)?.saturating_sub(before);
     process.kill().await?;

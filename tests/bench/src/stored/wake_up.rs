@@ -26,16 +26,19 @@ use crate::workload::{OrderPlaced, Work, book};
 use crate::{Result, progress};
 
 pub(crate) const ABOUT: &str = "\
-One message at a time, 5 ms apart, in turn to three inboxes with idle workers, until the first line of the handler. \
-Stored: the commit of the receipt was answered. The other process has no source and uses `listen_notify()`; it gets \
-the messages because the process that stores them is kept from leasing.";
+Measures the time until the first line of the handler runs. Single messages, 5 ms apart, go in turn to three
+inboxes with idle workers. Rows labeled `from stored` start the clock when the commit that stores the message
+returns.
 
-/// With a database's URL in this variable, the program is the other process.
+The other process has no source and uses `listen_notify()`. It receives the messages because the process that
+stores them is prevented from leasing them.";
+
+/// If this variable holds a database URL, the program runs as the second process.
 pub(crate) const WORK_FOR: &str = "INBOX_BENCH_WORK_FOR";
 
 const PAUSE: Duration = Duration::from_millis(5);
 const CONNECTIONS: u32 = 10;
-/// The first ones find nothing prepared yet.
+/// The first messages prepare the statements and are not measured.
 const WARM_UP: usize = 40;
 
 /// Microseconds on a clock that all processes share.
@@ -44,7 +47,7 @@ fn now() -> f64 {
     time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
 }
 
-/// Where handlers tell when they started.
+/// The channel on which handlers report their start times.
 type Starts = UnboundedSender<f64>;
 
 #[inbox_handler(consumer = "inline")]
@@ -84,7 +87,7 @@ pub(crate) async fn table(
     options: &Options,
     path: Path,
 ) -> Result<Table<4>> {
-    let title = format!("Until the handler, {}", path.name());
+    let title = format!("Time until the handler starts, {}", path.name());
     progress::tell(format_args!("{title}"));
     let messages = if options.quick { 100 } else { 300 };
     let mut rounds = Vec::new();
@@ -110,8 +113,8 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
     let builder = async || database.pool(path, CONNECTIONS).await.map(Inbox::builder);
     let mut inline = Timed::start(builder().await?.register(at_once::handler()), || ()).await?;
     let mut same = Timed::start(builder().await?.register(here::handler()), || ()).await?;
-    // Not held in a handler: behind an open transaction each lease walks past the index entries of all before it.
-    // Until `gate` is dropped, so also when this round fails.
+    // Blocking a handler instead would keep a transaction open, and each lease would then scan dead index entries. This
+    // lasts until `gate` is dropped, which also happens if the round fails.
     let (held, (gate, closed)) = (Arc::new(Notify::new()), watch::channel(()));
     let hold = {
         let held = Arc::clone(&held);
@@ -142,7 +145,7 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
             same.since_delivery,
         ]);
     }
-    // Waiting closes its input.
+    // `wait` closes the child's stdin.
     process.wait().await?;
     drop(gate);
     own_starts.recv().await;
@@ -156,7 +159,7 @@ async fn round(database: &mut Database, path: Path, messages: usize) -> Result<[
     }))
 }
 
-/// A running inbox that tells when a message was stored, and when its handler started.
+/// A running inbox that reports when a message was stored and when its handler started.
 struct Timed {
     line: Line,
     stores: UnboundedReceiver<f64>,
@@ -168,7 +171,7 @@ struct Timed {
 /// Microseconds until the handler started.
 struct Waited {
     since_delivery: f64,
-    /// Not a number for an inline handler.
+    /// NaN for an inline handler.
     since_stored: f64,
 }
 
@@ -215,7 +218,7 @@ impl Timed {
     }
 }
 
-/// Starts it, and passes on when its handlers started.
+/// Starts the second process and forwards the start times of its handlers.
 fn other_process(url: &str) -> Result<(Child, UnboundedReceiver<f64>)> {
     let mut process = Command::new(std::env::current_exe()?)
         .env(WORK_FOR, url)
@@ -223,7 +226,13 @@ fn other_process(url: &str) -> Result<(Child, UnboundedReceiver<f64>)> {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut lines = BufReader::new(process.stdout.take().ok_or("it has no output")?).lines();
+    let mut lines = BufReader::new(
+        process
+            .stdout
+            .take()
+            .ok_or("the second process has no stdout")?,
+    )
+    .lines();
     let (started, starts) = unbounded_channel();
     tokio::spawn(async move {
         while let Some(line) = lines.next_line().await? {
@@ -234,7 +243,7 @@ fn other_process(url: &str) -> Result<(Child, UnboundedReceiver<f64>)> {
     Ok((process, starts))
 }
 
-/// The other process: prints when each handler started, until its input is closed.
+/// Runs as the second process, printing each handler's start time until stdin is closed.
 pub(crate) async fn work_for(url: &str) -> Result<()> {
     let (started, mut starts) = unbounded_channel::<f64>();
     let inbox = Inbox::builder(PgPool::connect(url).await?)

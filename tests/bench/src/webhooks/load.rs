@@ -1,4 +1,4 @@
-//! Signed requests over many connections, from a client that takes little processor time from the server.
+//! A lightweight client that sends signed requests over many connections.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ pub(super) fn mac(body: &[u8]) -> Result<Hmac<Sha256>> {
     Ok(Hmac::<Sha256>::new_from_slice(SECRET.as_bytes())?.chain_update(body))
 }
 
-/// Sends all of `work`, from a thread of its own: on the server's runtime, a request would not be sent while it had to wait.
+/// Sends all of `work` from a separate thread. On the server's runtime, a busy server would delay the requests.
 pub(super) async fn send(to: SocketAddr, work: &Work, server: Pid) -> Result<(Taken, Latencies)> {
     let requests: Vec<_> = work.messages().iter().map(request).collect::<Result<_>>()?;
     let sending = move || {
@@ -58,7 +58,7 @@ fn request(message: &Envelope) -> Result<Vec<u8>> {
     Ok([head.as_bytes(), &message.payload].concat())
 }
 
-/// Each connection sends the next request when its last one is answered. Returns their times in microseconds.
+/// Sends one request at a time on each connection, and returns the latencies in microseconds.
 async fn share_out(
     requests: &[Vec<u8>],
     connections: &mut [BufReader<TcpStream>],
@@ -75,7 +75,7 @@ async fn share_out(
             // A success has no body.
             while connection.read_line(&mut head).await? > "\r\n".len() {}
             if !head.starts_with("HTTP/1.1 200") {
-                return Err(format!("a request was answered with {head:?}").into());
+                return Err(format!("unexpected response: {head:?}").into());
             }
             micros.push(sent.elapsed().as_secs_f64() * 1e6);
         }
