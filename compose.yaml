@@ -16,7 +16,7 @@ x-healthcheck: &healthcheck
 services:
   postgres:
     image: postgres:15
-    shm_size: 1g # It holds the statistics of the tests' many databases.
+    shm_size: 1g # PostgreSQL keeps the statistics of the many test databases here.
     command: >-
       postgres -c max_connections=500 -c max_prepared_transactions=20 -c fsync=off -c full_page_writes=off
       -c autovacuum=off
@@ -64,7 +64,7 @@ services:
     ports: ["127.0.0.1:15670:5672", "127.0.0.1:15669:15672"]
     healthcheck:
       <<: *healthcheck
-      # Not rabbitmq-diagnostics: as root it can create the cookie file first, and the server then cannot read it.
+      # Avoid rabbitmq-diagnostics: as root it can create the cookie file first, which the server then cannot read.
       test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/5672 && : </dev/tcp/127.0.0.1/15672"]
 
   kafka:
