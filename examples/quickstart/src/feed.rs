@@ -64,7 +64,7 @@ impl Faults {
             (1, _) => {
                 self.screen.sent(name, "sent three times");
                 self.broker.publish_copies(QUEUE, envelope, 3);
-                self.count("messages delivered in triplicate", 1);
+                self.count("messages delivered three times", 1);
             }
             (2, Some(id)) => {
                 self.screen.sent(name, "sent; its first ack will be lost");
@@ -122,9 +122,9 @@ impl Faults {
     /// Counts and clears the broker's log. The broker must be idle.
     fn count_log(&self) {
         let settled = self.broker.settled();
-        let lost = settled
-            .iter()
-            .filter(|settled| settled.effect == Effect::AckLost);
+        let lost = settled.iter().filter(|settled| {
+            settled.disposition == Disposition::Ack && settled.effect != Effect::Done
+        });
         self.count("acks lost", lost.count());
         let deliveries = settled
             .iter()

@@ -137,8 +137,8 @@ impl Orders {
             }
             if line.len() > MAX_LINE_BYTES {
                 return Err(format!(
-                    "line {} of {} is longer than {MAX_LINE_BYTES} bytes: is it one JSON object per line?\n  help: split \
-                     or remove it; running again will not book the earlier lines twice",
+                    "line {} of {} is longer than {MAX_LINE_BYTES} bytes: is it one JSON object per line?\n  \
+                     help: split or remove it; running again will not book the earlier lines twice",
                     self.number, self.name
                 ));
             }

@@ -175,7 +175,7 @@ pub(crate) async fn summary(
     }
     let row = |count: u64, label: &str| {
         if count > 0 {
-            screen.line(&format!("{count:>6}  {label}"));
+            screen.line(&format!("  {label:<44}{count:>4}"));
         }
     };
     if screen.verbose {
@@ -194,16 +194,13 @@ pub(crate) async fn summary(
     screen.line(&format!("\nThe inbox handled {handled} deliveries:"));
     row(processed, "booked");
     row(duplicates, "skipped as duplicates");
-    row(
-        failed,
-        "stored as dead letters (invalid orders and their copies)",
-    );
+    row(failed, "dead-lettered (invalid orders and copies)");
     if screen.verbose {
         row(
             delivered.saturating_sub(handled),
-            "more were revoked by the broker and redelivered",
+            "not counted: revoked and redelivered",
         );
-        row(orders.blank(), "blank lines were ignored");
+        row(orders.blank(), "not counted: blank lines");
     }
     let all_kept = bad_lines(pool, orders, screen).await?;
 
