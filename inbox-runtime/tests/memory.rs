@@ -1,4 +1,4 @@
-//! The in-memory broker keeps what it promises, and misbehaves exactly as it is told to.
+//! Tests the in-memory broker's delivery guarantees and fault injection.
 #![cfg(feature = "testing")]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -138,7 +138,7 @@ async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
     assert!(again.redelivered);
     assert_eq!(again.earlier_deliveries, Some(1));
     assert!(!next(&mut assignment).await.redelivered);
-    // A token of the earlier assignment settles nothing here, although this one knows its delivery number.
+    // A token from the earlier assignment settles nothing, even though this assignment has the same delivery number.
     assert!(matches!(
         settle(&assignment, second.token, Disposition::Ack).await,
         Err(SettleError::Failed(_))

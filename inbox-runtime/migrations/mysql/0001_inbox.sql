@@ -168,8 +168,9 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
     PRIMARY KEY (kind, name)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a relay.
--- id_rules is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of all rows.
+-- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a
+-- relay. `id_rules` is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of
+-- all rows.
 CREATE TABLE IF NOT EXISTS inbox_consumers (
     consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
     id_rules                 LONGTEXT NOT NULL,

@@ -170,8 +170,9 @@ CREATE TABLE inbox_reports (
     PRIMARY KEY (kind, name)
 );
 
--- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a relay.
--- id_rules is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of all rows.
+-- One row per consumer, written when an inbox starts. The row with an empty name belongs to processes that only run a
+-- relay. `id_rules` is a JSON array with the id rule of each subscription. `inbox purge` uses the longest retention of
+-- all rows.
 CREATE TABLE inbox_consumers (
     consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
     id_rules                 text NOT NULL,

@@ -8,7 +8,7 @@
 -- * An array is written `(SELECT $1)`, because a planner that sees its length plans again on every call.
 -- * `message_id <> ANY (array_fill(..))` is true at the first comparison, but the planner expects hundreds for each
 --   row. Without it, a plan made while the table is small would scan all claims until the next ANALYZE.
--- * `pg_advisory_unlock_all()` is part of the session cleanup. A SELECT of its own would cost more than the rest of it.
+-- * `pg_advisory_unlock_all()` is part of the session cleanup. As a separate SELECT it would cost more than the rest.
 
 -- name: claim
 -- Claims one message. Returns `won CTID MARK .. / ID`, or no row for a duplicate. A won claim also applies the
@@ -81,8 +81,8 @@ WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2
     AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision');
 
 -- name: existing
--- Confirms duplicates. Returns `exists SECONDS HASH` or `absent` for each id in $1. For a join the planner would scan
--- the table.
+-- Confirms duplicates. Returns `exists SECONDS HASH` or `absent` for each id in $1. This is a subquery, because with a
+-- join the planner would scan the table.
 PREPARE {name} (text[], text) AS
 SELECT concat(pg_advisory_unlock_all(), COALESCE(
     (SELECT concat('exists ', date_part('epoch', now() - received_at), ' ', encode(payload_hash, 'hex'))

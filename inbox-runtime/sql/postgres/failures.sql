@@ -1,9 +1,9 @@
 -- Counting, parking and dead-lettering messages that failed. See ../README.md for the format.
 
 -- name: touch_attempts
--- Runs before COMMIT above READ COMMITTED, where `history` misses a dead letter that was stored while the claim
--- waited. Every such dead letter has a row of attempts, and a conflict with a row outside the snapshot is a
--- serialization failure.
+-- Runs before COMMIT at isolation levels above READ COMMITTED. There, `history` misses a dead letter that was stored
+-- while the claim waited. Every such dead letter has an attempts row, and conflicting with a row outside the snapshot
+-- causes a serialization failure.
 INSERT INTO {attempts} (message_id, consumer_name, attempts, last_failure)
 SELECT message_id, consumer_name, 0, '' FROM {processed} WHERE ctid = ANY ({ctids})
 ON CONFLICT DO NOTHING;

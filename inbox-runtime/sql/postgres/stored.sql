@@ -43,8 +43,8 @@ RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), conver
     (extract(epoch FROM now() - NULLIF(stored_at, received_at)) * 1000000)::bigint;
 
 -- name: done
--- Marks the rows $1 as done in the handler's transaction, and returns no row. Like the fence it divides by zero, if a
--- row no longer has its token in $2.
+-- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it
+-- fails by dividing by zero, like the fence.
 PREPARE {name} (bigint[], text[]) AS
 WITH ended AS (
     UPDATE {messages}

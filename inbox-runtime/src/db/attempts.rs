@@ -1,4 +1,4 @@
-//! Counts a message's failures, and its starts that nobody saw end; always in the caller's transaction.
+//! Counts a message's failures and unfinished starts, always in the caller's transaction.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(crate) async fn record<Db: Dialect>(
     Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?))
 }
 
-/// The age of a message's row, which must exist.
+/// Returns the time since a message's first failure. Its row must exist.
 pub(crate) async fn failing_for<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -48,7 +48,7 @@ pub(crate) async fn failing_for<Db: Dialect>(
     Ok(Duration::from_micros(select.one(conn).await?.integer(0)?))
 }
 
-/// Takes one start off the count; a row that would count nothing is deleted.
+/// Decrements the count of starts, and deletes the row if both counts reach zero.
 pub(crate) async fn forget_start<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -64,7 +64,7 @@ pub(crate) async fn forget_start<Db: Dialect>(
     Ok(())
 }
 
-/// Deletes all that is counted against a message, and returns whether there was anything.
+/// Deletes a message's counts. Returns `false` if it had none.
 pub(crate) async fn forget<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,

@@ -11,13 +11,24 @@ use super::time::moment;
 /// How long entries are kept. Replays of stored messages are kept until they are deleted by hand.
 const RETENTION: Duration = Duration::from_hours(90 * 24);
 
-/// A change that an operator made.
+/// An entry of the audit log, which records each change that an operator makes.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// for entry in admin.audit_log(20).await? {
+///     println!("{}: {}", entry.by, entry.action);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AuditEntry {
-    /// Who made the change.
+    /// The operator who made the change.
     pub by: String,
-    /// What was requested, for example `replay dead letter 7`.
+    /// The requested action, for example `replay dead letter 7`.
     pub action: String,
     /// The result or the error. `None` if the action is still running or was interrupted.
     pub result: Option<String>,
@@ -32,7 +43,6 @@ pub(crate) struct AuditRows<'c, Db: Dialect> {
 }
 
 impl<'c, Db: Dialect> AuditRows<'c, Db> {
-    /// Uses the table on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).audit;
         Self { conn, table }

@@ -17,15 +17,15 @@ pub(super) const KEY_COLUMNS: &str = "message_id, consumer_name";
 /// The condition for the key that [`ClaimKey::query`] binds.
 pub(super) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
 
-/// The condition for a stored or parked message that is still to be tried.
+/// The condition for a stored or parked message that is not finished.
 pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
 
-/// The answer to claims that followed the end of another transaction, if they were made. Their error is theirs alone.
+/// The outcomes of claims made right after another transaction ended. An error here does not affect that transaction.
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
 
-/// How a database claims messages.
+/// The database-specific part of claiming messages.
 pub(crate) trait Claiming: Sessions {
-    /// Begins a transaction and inserts the claims as the first thing in it. Answers in their order.
+    /// Begins a transaction with the insert of the claims. Returns the outcomes in the order of the claims.
     fn claim(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -33,7 +33,7 @@ pub(crate) trait Claiming: Sessions {
         claims: &Claims<'_>,
     ) -> impl Future<Output = sqlx::Result<Vec<ClaimOutcome>>> + Send;
 
-    /// What exists under keys of one consumer that could not be claimed, in their order.
+    /// Reads the existing claims under keys that could not be claimed, in order. All keys have the same consumer.
     fn existing(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -41,7 +41,7 @@ pub(crate) trait Claiming: Sessions {
         keys: &[ClaimKey<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send;
 
-    /// Like [`existing`](Self::existing), and rolls back. A database may claim `next` in the same round trip.
+    /// Like [`existing`](Self::existing), and then rolls back. A database may claim `next` in the same round trip.
     fn skip(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -56,8 +56,8 @@ pub(crate) trait Claiming: Sessions {
         }
     }
 
-    /// The mark of the committed claim, if there is one. First waits for the transaction marked `awaited` to end,
-    /// because its COMMIT may still be on the way.
+    /// Returns the mark (the transaction's identity) of the committed claim, if there is one. First waits for the
+    /// transaction marked `awaited` to end, because its COMMIT may still be in flight.
     fn committed_mark(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -78,7 +78,7 @@ pub(crate) async fn delete<Db: Dialect>(
     Ok(delete.execute(conn).await? > 0)
 }
 
-/// Deletes the claim of the open transaction. One that stayed would make an unprocessed message a duplicate.
+/// Deletes the open transaction's claim, or fails. A leftover claim would make an unprocessed message a duplicate.
 pub(crate) async fn withdraw<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -89,10 +89,10 @@ pub(crate) async fn withdraw<Db: Dialect>(
 }
 
 pub(super) fn not_withdrawn() -> sqlx::Error {
-    sqlx::Error::Protocol("the claim could not be deleted (a trigger on the table?)".to_owned())
+    sqlx::Error::Protocol("the claim could not be deleted; check the table for a trigger".to_owned())
 }
 
-/// A won claim, from a row that begins with its attempts, starts, and whether it is dead or parked.
+/// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.
 pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<ClaimOutcome> {
     let dead = row.flag(2)?.then_some(StoredAs::Dead);
     let parked = row.flag(3)?.then_some(StoredAs::Parked);
@@ -113,7 +113,7 @@ pub struct ClaimKey<'a> {
 }
 
 impl<'a> ClaimKey<'a> {
-    /// The key under which the consumer of a dead letter claims it; `None` without a consumer or a usable id.
+    /// Returns the claim key of a dead letter's message, or `None` if it has no consumer or no valid id.
     pub(crate) fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
         let is_usable = |id: &&str| {
             entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
@@ -124,7 +124,7 @@ impl<'a> ClaimKey<'a> {
         })
     }
 
-    /// A statement with the message id as `$1` and the consumer as `$2`.
+    /// Builds a query with the message id as `$1` and the consumer as `$2`.
     pub(super) fn query<Db: Driver>(self, text: String) -> Query<'a, Db> {
         Query::new(text).id(self.message_id).id(self.consumer)
     }
@@ -141,7 +141,7 @@ pub struct Claim<'a> {
 }
 
 impl<'a> Claim<'a> {
-    /// The claim of a consumer on a message.
+    /// Creates a consumer's claim on a message.
     #[must_use]
     pub fn new(key: ClaimKey<'a>, envelope: &'a Envelope) -> Self {
         Self {
@@ -156,7 +156,7 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Says whether the message came from its consumer's own row in the database, which then need not be looked for.
+    /// Marks the message as leased from its consumer's own row, so the claim need not look for a parked copy.
     pub(crate) const fn leased(mut self, is_leased: bool) -> Self {
         self.is_leased = is_leased;
         self
@@ -169,7 +169,7 @@ impl<'a> Claim<'a> {
     }
 }
 
-/// Text for people in a form that every database takes: an id is refused instead, never changed.
+/// Escapes and truncates descriptive text so that every database can store it. Never use it on the id of a claim.
 pub(super) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
     if FailureText::takes(&text) {
         text
@@ -181,39 +181,39 @@ pub(super) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
 /// The claims of one transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Claims<'a> {
-    /// The text that begins the transaction, of [`SessionConfig::begin_text`](crate::db::SessionConfig::begin_text).
+    /// The SQL that begins the transaction, from [`SessionConfig::begin_text`](crate::db::SessionConfig::begin_text).
     pub begin: &'a Arc<str>,
-    /// What is claimed in it: at least one message, all of one consumer, of different ids and in the order of
-    /// their bytes, so that two sessions never wait for each other.
+    /// One or more claims of the same consumer, with distinct ids. They are sorted bytewise, so that two sessions
+    /// cannot deadlock.
     pub claims: &'a [Claim<'a>],
 }
 
-/// What is there under a key that could not be claimed.
+/// The row found under a key that could not be claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExistingClaim {
-    /// Nothing: a purge came in between, or something swallows claims.
+    /// There is no row. Either the purge just deleted it, or something discarded the insert.
     Absent,
     /// The claim of a message that was processed.
     Claim {
-        /// The hash of its payload, where it was stored.
+        /// The payload's hash, if one was stored.
         payload_hash: Option<Vec<u8>>,
-        /// How long ago it was made.
+        /// The age of the claim.
         age: Duration,
     },
 }
 
-/// The answer to a claim.
+/// The result of inserting a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClaimOutcome {
-    /// The message is ours to process.
+    /// The claim was inserted, so this transaction may process the message.
     Won {
-        /// What is counted against it so far.
+        /// The message's failures and unfinished starts so far.
         counted: AttemptCounts,
-        /// Whether it is parked or a dead letter already.
+        /// Whether the message is already parked or dead-lettered.
         kept: Option<StoredAs>,
-        /// What [`Session::find_claim`](crate::db::Session::find_claim) recognises this transaction by.
+        /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
         mark: Option<String>,
     },
     /// Nothing was inserted. `Session::existing` must confirm that the claim exists,
@@ -221,24 +221,23 @@ pub enum ClaimOutcome {
     Duplicate,
 }
 
-/// What is counted against a message.
+/// A message's counts in the attempts table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct AttemptCounts {
-    /// Its failures.
+    /// The number of failures.
     pub attempts: u32,
-    /// Starts of an attempt that nobody saw end: each may have ended its process.
+    /// The number of attempts that started and never finished. Each may have crashed its process.
     pub starts: u32,
 }
 
 impl AttemptCounts {
-    /// So many failures and starts.
     pub(crate) const fn new(attempts: u32, starts: u32) -> Self {
         Self { attempts, starts }
     }
 
-    /// How many attempts are spent. Only a redelivery counts its start, so without a failure there was one more
-    /// before it: the first delivery, which nobody saw end either.
+    /// Returns the number of attempts used. Only redeliveries record their start, so if there is no failure, the first
+    /// delivery is an additional unfinished attempt.
     pub(crate) const fn all(self) -> u32 {
         match (self.attempts, self.starts) {
             (0, 0) => 0,
@@ -248,24 +247,24 @@ impl AttemptCounts {
     }
 }
 
-/// Where a consumer keeps a message that it could not process.
+/// The form in which the database already holds an unprocessed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoredAs {
-    /// As an open dead letter.
+    /// An open dead letter.
     Dead,
-    /// Stored, or parked for its next attempt.
+    /// A stored message, or one that is parked until its next attempt.
     Parked,
 }
 
-/// What is known of a claim after its transaction was lost.
+/// The state of a claim after the connection to its transaction was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FoundClaim {
     /// No committed claim is visible. While a COMMIT may be in flight, this proves nothing.
     Absent,
-    /// The claim is committed, by the transaction in question as far as the database can tell.
+    /// The claim was committed by the transaction in question, as far as the database can tell.
     Ours,
-    /// The claim is committed, by another transaction.
+    /// The claim was committed by another transaction.
     Foreign,
 }

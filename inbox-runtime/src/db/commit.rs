@@ -9,10 +9,10 @@ use super::stored::Lease;
 /// Undoes the work since the last [`savepoint`].
 pub(super) const ROLL_BACK_MESSAGE: &str = "ROLLBACK TO SAVEPOINT inbox_message";
 
-/// How a database ends the work of handlers.
+/// The database-specific part of ending a handler's transaction.
 pub(crate) trait Committing: Claiming {
-    /// Runs the fence, forgets counted failures and commits; a fence that fails prevents the COMMIT. A database may
-    /// claim `next` in the same round trip.
+    /// Runs the fence, deletes the attempt counts and commits. A failed fence prevents the COMMIT. A database may claim
+    /// `next` in the same round trip.
     fn fence_and_commit(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -21,15 +21,15 @@ pub(crate) trait Committing: Claiming {
         next: Option<&Claims<'_>>,
     ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
 
-    /// Makes a handler's COMMIT of the open transaction fail, where the session does not see to that anyway.
+    /// Makes a handler's COMMIT of the open transaction fail, on databases where the session does not already do so.
     fn forbid_commit(
         _conn: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         std::future::ready(Ok(()))
     }
 
-    /// Runs the fence and checks deferred constraints, without committing. The error is what
-    /// [`fence_and_commit`](Self::fence_and_commit) would have answered.
+    /// Runs the fence and checks deferred constraints, without committing. The error is the outcome that
+    /// [`fence_and_commit`](Self::fence_and_commit) would have returned.
     fn fence_dry_run(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -37,10 +37,10 @@ pub(crate) trait Committing: Claiming {
         done: &CommitRequest<'_>,
     ) -> impl Future<Output = Result<(), CommitOutcome>> + Send;
 
-    /// Whether the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
+    /// Returns `true` if the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
     fn may_have_committed(state: &Self::State) -> bool;
 
-    /// Undoes the work on one message of several, and withdraws its claim.
+    /// Rolls back one message of a group, and deletes its claim.
     fn roll_back_message(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -53,7 +53,7 @@ pub(crate) trait Committing: Claiming {
         }
     }
 
-    /// Waits until the asynchronous commits of this very session are durable. No transaction may be open.
+    /// Waits until this session's asynchronous commits are durable. No transaction may be open.
     fn flush(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
@@ -63,7 +63,7 @@ pub(crate) trait Committing: Claiming {
     }
 }
 
-/// Sets the savepoint of the next message, in place of the previous one's.
+/// Sets the savepoint for the next message, replacing the previous one.
 pub(crate) async fn savepoint<Db: Driver>(
     conn: &mut Db::Connection,
     has_previous: bool,
@@ -76,53 +76,53 @@ pub(crate) async fn savepoint<Db: Driver>(
     run::<Db>(conn, text).await
 }
 
-/// What the handlers of a transaction are done with.
+/// The work to commit after the handlers of a transaction have succeeded.
 #[derive(Debug, Clone, Copy)]
 pub struct CommitRequest<'a> {
     /// The claims that the transaction has won.
     pub keys: &'a [ClaimKey<'a>],
-    /// The stored messages among them, which it marks as done.
+    /// The leases of the stored messages among them, which are marked as done.
     pub leases: &'a [Lease],
-    /// What is remembered with its claim, which is then the only one.
+    /// The response to save with the claim. If it is set, `keys` has exactly one entry.
     pub response: Option<&'a Response>,
-    /// Whether anything is counted against any of them.
+    /// Whether any of the messages has a row in the attempts table.
     pub have_failures: bool,
-    /// The level at which the transaction runs.
+    /// The transaction's isolation level.
     pub isolation: Isolation,
     /// Whether COMMIT waits for the disk. If not, [`Session::flush`](crate::db::Session::flush) must follow.
     pub is_durable: bool,
 }
 
 impl<'a> CommitRequest<'a> {
-    /// The keys that may have a row of attempts.
+    /// Returns the keys that may have a row in the attempts table.
     pub(super) const fn keys_with_failures(&self) -> &[ClaimKey<'a>] {
         if self.have_failures { self.keys } else { &[] }
     }
 }
 
-/// What became of the transaction of a handler that returned `Ok`.
+/// The result of committing the transaction of a handler that returned `Ok`.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum CommitOutcome {
-    /// Claim and effect are durable.
+    /// The claim and the handler's changes are durable.
     Committed,
-    /// A failed statement had aborted it: COMMIT would have rolled back, and said nothing.
+    /// A failed statement had aborted the transaction, so COMMIT would have silently rolled back.
     Aborted,
-    /// The claim is not in the open transaction: the handler had ended the one that made it, or removed it.
+    /// The claim is not in the open transaction. The handler ended the transaction or deleted the claim.
     Gone,
-    /// The driver counts this many levels instead of one: the handler forgot a savepoint, and what it did since
-    /// would be lost with it.
+    /// The driver reports this transaction depth instead of 1. The handler left a savepoint open, so its later changes
+    /// would be lost.
     Uneven(usize),
-    /// The answer was to something else that the handler had left unread. The claim tells what was committed.
+    /// The response belonged to a query that the handler left unread. Only the claim can show whether it committed.
     Garbled,
-    /// The lease of a stored message was lost; nothing is committed.
+    /// The lease of a stored message was lost. Nothing was committed.
     LeaseLost,
-    /// The fence itself failed; nothing is committed.
+    /// The fence's own statement failed. Nothing was committed.
     Unproven(sqlx::Error),
-    /// A statement of our own failed after the fence; nothing is committed.
+    /// A bookkeeping statement failed after the fence. Nothing was committed.
     Failed(sqlx::Error),
-    /// The database refused to commit and rolled back: a deferred constraint, a conflict.
+    /// The database rejected the COMMIT and rolled back, for example because of a deferred constraint or a conflict.
     Refused(sqlx::Error),
-    /// The connection was lost while COMMIT could have been under way: nobody knows.
+    /// The commit is in doubt, because the connection was lost while COMMIT may have been in flight.
     Unknown(sqlx::Error),
 }

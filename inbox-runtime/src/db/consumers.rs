@@ -17,7 +17,7 @@ pub(crate) struct ConsumerRow {
     pub(crate) paused_by: Option<String>,
 }
 
-/// How long rows are kept. A time is `None` until a process that is responsible for it has started.
+/// How long rows are kept. A period is `None` until a process that is responsible for it has started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct RecordedRetention {
     pub(crate) processed: Option<Duration>,

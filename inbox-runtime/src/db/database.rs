@@ -1,4 +1,4 @@
-//! The trait that sums up what a database must be able to do.
+//! The traits that a supported database implements.
 
 use inbox_core::{Database, Isolation, Tables};
 use sqlx::Pool;
@@ -16,6 +16,16 @@ use super::stored::receipt::Storing;
 ///
 /// Use it as a bound in code that is generic over the database of an [`Inbox`](crate::Inbox). Code that only uses a
 /// handler's transaction needs just [`Database`]. The trait is sealed and has no public methods.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::{InboxDatabase, MigrationError};
+///
+/// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<(), MigrationError> {
+///     inbox_runtime::migrate(pool).await
+/// }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot hold an inbox",
     label = "not a database of sqlx 0.9, or its feature of this framework is off",
@@ -32,13 +42,13 @@ pub trait InboxDatabase: Database + Storage {}
 pub(crate) trait Storage:
     Committing + Storing + Leasing + Advancing + Notifying + Purging
 {
-    /// How many workers may write at once, where the database itself is the limit.
+    /// The maximum number of concurrent workers, if the database itself limits writers.
     const MAX_CONCURRENCY: Option<usize> = None;
 
-    /// Whether a commit can be answered before it is durable and be flushed later.
+    /// Whether COMMIT can return before it is durable, to be flushed later.
     const COMMITS_ASYNCHRONOUSLY: bool = false;
 
-    /// The isolation levels that it has.
+    /// The supported isolation levels.
     const ISOLATION_LEVELS: &'static [Isolation] = &[
         Isolation::ReadCommitted,
         Isolation::RepeatableRead,
@@ -54,26 +64,25 @@ pub(crate) trait Storage:
         tables: &Tables,
     ) -> impl Future<Output = Result<(), MigrationError>> + Send;
 
-    /// Looks at the database as a session of the pool sees it: finds the tables, reads the effective settings,
-    /// and reports what would break the guarantee.
+    /// Checks the tables and the effective settings of a pooled session, and reports anything that would break the
+    /// guarantee.
     fn inspect(
         conn: &mut Self::Connection,
         tables: &Tables,
         options: &InspectOptions,
     ) -> impl Future<Output = sqlx::Result<Inspection<Self>>> + Send;
 
-    /// Whether connections of this pool are seen to share sessions of the server, as they do behind a pooler in
-    /// transaction mode. What is not seen may still be so.
+    /// Returns `true` if the pool's connections were observed sharing server sessions, as they do behind a transaction
+    /// pooler. `false` does not rule that out.
     #[must_use]
     fn share_sessions(_pool: &Pool<Self>) -> impl Future<Output = sqlx::Result<bool>> + Send {
         std::future::ready(Ok(false))
     }
 
-    /// Whether this error in answer to COMMIT proves that the transaction was rolled back. If not, nobody
-    /// knows what became of it.
+    /// Returns `true` if this error from COMMIT proves a rollback. Otherwise the commit is in doubt.
     fn is_known_rollback(error: &sqlx::Error) -> bool;
 
-    /// The highest number of connections that the pool opens.
+    /// Returns the pool's maximum number of connections.
     #[must_use]
     fn pool_size(pool: &Pool<Self>) -> usize {
         usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX)

@@ -57,8 +57,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         if existing == ExistingEntry::Reopen {
             check_written(stored)?;
         }
-        // These reasons can come without a counted failure. A copy whose snapshot is too old to show the letter
-        // must still meet a conflict, so the row of attempts is written anyway.
+        // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
+        // snapshot is too old to see the dead letter gets a serialization conflict.
         if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
             && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
         {
@@ -182,7 +182,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     }
 }
 
-/// A write that a trigger swallowed must not pass for done.
+/// Fails if no row was written, which happens when a trigger discards the write.
 const fn check_written(rows: u64) -> sqlx::Result<()> {
     match rows {
         0 => Err(sqlx::Error::RowNotFound),

@@ -1,4 +1,4 @@
-//! The few places in which the databases spell the same SQL differently.
+//! The differences in SQL syntax between the databases.
 
 use std::fmt;
 
@@ -6,21 +6,21 @@ use super::driver::Driver;
 use super::sql::SharedSql;
 use super::tables::TableNames;
 
-/// How a database spells the SQL that all of them share.
+/// A database's syntax for the SQL that all databases share.
 pub(crate) trait Dialect: Driver + inbox_core::Database {
-    /// What statements are made from: the table names and settings that were resolved at start-up.
+    /// The table names, settings and statements that were resolved at startup.
     type Statements: fmt::Debug + Send + Sync + 'static;
 
     /// The current time, in UTC.
     const CURRENT_TIME: &str;
 
-    /// What makes the rest of a transaction walk indexes in their order, whatever the statistics say.
+    /// The statements that force index scans for the rest of a transaction, regardless of statistics.
     const BY_INDEX: &[&str] = &[];
 
-    /// What locks the rows of a SELECT.
+    /// The clause that locks the rows of a SELECT.
     const FOR_UPDATE: &str = "FOR UPDATE";
 
-    /// The same, and passes over rows that are locked.
+    /// Like `FOR_UPDATE`, but skips locked rows.
     const SKIP_LOCKED: &str = "FOR UPDATE SKIP LOCKED";
 
     /// Whether an UPDATE can select from its own table.
@@ -29,39 +29,38 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 
-    /// Whether further statements can be appended to the text that begins a transaction.
+    /// Whether more statements can be appended to the SQL that begins a transaction.
     const CAN_EXTEND_BEGIN: bool = false;
 
-    /// The names of the tables.
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
-    /// The statements on the delivery path that every database has.
+    /// Returns the statements on the delivery path that every database has.
     fn sql(statements: &Self::Statements) -> &SharedSql;
 
-    /// Whether a pooler may give each transaction another session of the server.
+    /// Returns `true` if a pooler may give each transaction a different server session.
     fn is_behind_pooler(_statements: &Self::Statements) -> bool {
         false
     }
 
-    /// The current time plus so many microseconds.
+    /// Returns an expression for the current time plus `microseconds`.
     fn now_plus(microseconds: &str) -> String;
 
-    /// A time as microseconds since 1970.
+    /// Returns an expression that converts `time` to microseconds since 1970.
     fn epoch_microseconds(time: &str) -> String;
 
-    /// A SELECT of about how many rows and bytes the table `$2` in the schema `$1` has, with its indexes.
+    /// Returns a SELECT of the estimated rows and bytes, including indexes, of the table `$2` in the schema `$1`.
     fn size_of(table: &str) -> String;
 
-    /// The condition that the time in `column` has come at `moment`.
+    /// Returns the condition that the time in `column` is not after `moment`.
     #[must_use]
     fn is_reached(column: &str, moment: &str) -> String {
         format!("{column} <= {moment}")
     }
 
-    /// The end of an INSERT into `table` that makes `changes` to the row with the same `key`, if it meets `condition`.
+    /// Returns the upsert clause that applies `changes` to the row with the same `key`, if that row meets `condition`.
     ///
-    /// A change is a column and its value; `excluded.COLUMN` is what was to be inserted. MySQL makes them one by one,
-    /// so the column of the condition comes last.
+    /// A change is a column and its value, where `excluded.COLUMN` is the value from the INSERT. MySQL applies changes
+    /// in order, so a column that `condition` reads must come last.
     #[must_use]
     fn on_conflict(_table: &str, key: &str, changes: &[(&str, &str)], condition: &str) -> String {
         let changes = list(changes, |(column, value)| format!("{column} = {value}"));
@@ -69,7 +68,6 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     }
 }
 
-/// The condition for these rows.
 pub(super) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
     format!("id IN ({})", id_list(ids))
 }
@@ -78,7 +76,7 @@ pub(super) fn id_list(ids: impl IntoIterator<Item = i64>) -> String {
     list(ids, |id| id.to_string())
 }
 
-/// Joins with commas. SQL has no empty lists, so that one is `NULL`, which equals nothing.
+/// Joins items with commas. SQL has no empty lists, so an empty one becomes `NULL`, which matches nothing.
 pub(super) fn list<T>(
     items: impl IntoIterator<Item = T>,
     write: impl FnMut(T) -> String,
@@ -103,12 +101,12 @@ impl fmt::Display for Hex<'_> {
     }
 }
 
-/// A subquery that counts what follows FROM, and stops at `limit`.
+/// Returns a subquery that counts up to `limit` rows. `rows` is the SQL that follows FROM.
 pub(super) fn count_up_to(limit: u64, rows: &str) -> String {
     format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {limit}) AS counted)")
 }
 
-/// The microseconds since a time.
+/// Returns an expression for the microseconds since `time`.
 pub(super) fn age<Db: Dialect>(time: &str) -> String {
     let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
     format!("({now}) - ({then})")

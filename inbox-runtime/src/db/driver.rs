@@ -7,11 +7,11 @@ use futures_util::stream::BoxStream;
 use sqlx::{Database, Either};
 use sqlx_core::transaction::TransactionManager;
 
-/// What a driver yields: rows, and the end of each statement.
+/// A driver's stream of rows and statement results.
 type Replies<'c, Db> =
     BoxStream<'c, sqlx::Result<Either<<Db as Database>::QueryResult, <Db as Database>::Row>>>;
 
-/// What sqlx can do for each concrete database, but not for a generic one without a long list of bounds.
+/// Operations that sqlx offers for a generic database only with a long list of bounds.
 pub(crate) trait Driver: Database {
     /// Sends one or more statements as plain text.
     fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self>;
@@ -19,17 +19,16 @@ pub(crate) trait Driver: Database {
     /// Sends one statement with parameters.
     fn send_query<'c>(conn: &'c mut Self::Connection, query: Query<'_, Self>) -> Replies<'c, Self>;
 
-    /// How many rows a statement changed.
     fn rows_affected(result: &Self::QueryResult) -> u64;
 
-    /// A column of text or bytes.
+    /// Reads a text or binary column.
     fn column_bytes(row: &Self::Row, column: usize) -> sqlx::Result<Option<Vec<u8>>>;
 
-    /// A column of 32 or 64 bits.
+    /// Reads a 32-bit or 64-bit integer column.
     fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>>;
 }
 
-/// Implements [`Driver`]. `$adapt` rewrites a [`Query`] for a server that cannot take it as it is.
+/// Implements [`Driver`]. `$adapt` rewrites a [`Query`] for a server that needs another syntax.
 macro_rules! driver {
     ($db:ty, $adapt:expr) => {
         impl Driver for $db {
@@ -90,7 +89,7 @@ enum Value<'a> {
 
 /// A statement and the values of its parameters `$1`, `$2`, ...
 ///
-/// The text is made of checked names and numbers only. The driver keeps it prepared, keyed by that text.
+/// Only validated names and numbers may be interpolated. The driver caches the prepared statement by its text.
 pub(crate) struct Query<'a, Db> {
     text: String,
     values: Vec<Value<'a>>,
@@ -121,7 +120,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
         self.bind(Value::Bytes(Some(bytes)))
     }
 
-    /// Binds a number; one that is too large becomes the largest.
+    /// Binds a number, saturating at `i64::MAX`.
     pub(super) fn integer(self, number: impl TryInto<i64>) -> Self {
         self.bind(Value::Integer(number.try_into().unwrap_or(i64::MAX)))
     }
@@ -131,13 +130,13 @@ impl<'a, Db: Driver> Query<'a, Db> {
         self
     }
 
-    /// Does not keep the statement prepared.
+    /// Keeps the statement out of the driver's cache.
     pub(super) const fn uncached(mut self) -> Self {
         self.is_cached = false;
         self
     }
 
-    /// Runs it and returns how many rows it changed.
+    /// Runs the statement and returns the number of affected rows.
     pub(super) async fn execute(self, conn: &mut Db::Connection) -> sqlx::Result<u64> {
         let results = QueryResults::<Db>::read(Db::send_query(conn, self)).await;
         results.error.map_or(Ok(results.rows_affected), Err)
@@ -157,7 +156,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
         self.optional(conn).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// MySQL has `?` in place of numbered parameters, and stores ids as bytes.
+    /// Replaces numbered parameters with `?`, and binds ids as bytes.
     fn for_mysql(self) -> Self {
         let mut text = String::with_capacity(self.text.len());
         let mut values = Vec::with_capacity(self.values.len());
@@ -191,7 +190,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
     }
 }
 
-/// A row of an answer. NULL reads as empty or zero, except through the `optional_` methods.
+/// A result row. NULL reads as empty or zero, except through the `optional_` methods.
 pub(super) struct Row<Db: Driver>(pub(super) Db::Row);
 
 impl<Db: Driver> Row<Db> {
@@ -216,7 +215,7 @@ impl<Db: Driver> Row<Db> {
         Db::column_integer(&self.0, column)
     }
 
-    /// A number; zero if it does not fit, as a negative count does not.
+    /// Reads a number. Returns zero if it does not fit into `T`, such as a negative count.
     pub(super) fn integer<T: TryFrom<i64> + Default>(&self, column: usize) -> sqlx::Result<T> {
         let number = self.optional_integer(column)?.unwrap_or_default();
         Ok(T::try_from(number).unwrap_or_default())
@@ -227,17 +226,17 @@ impl<Db: Driver> Row<Db> {
     }
 }
 
-/// The answers to a text of several statements. The server stops at the first error.
+/// The results of several statements that were sent together. The server stops at the first error.
 pub(super) struct QueryResults<Db: Driver> {
     pub(super) rows: Vec<Row<Db>>,
-    /// How many statements succeeded, which tells the one that failed.
+    /// The number of statements that succeeded, which identifies the one that failed.
     pub(super) completed: usize,
     pub(super) rows_affected: u64,
     pub(super) error: Option<sqlx::Error>,
 }
 
 impl<Db: Driver> QueryResults<Db> {
-    /// Sends a text and reads all that comes back.
+    /// Sends the statements and reads all results.
     pub(super) async fn to(conn: &mut Db::Connection, text: impl Into<String>) -> Self {
         Self::read(Db::send_text(conn, text.into())).await
     }
@@ -270,7 +269,7 @@ impl<Db: Driver> QueryResults<Db> {
     }
 }
 
-/// Runs a text without parameters, and returns its rows.
+/// Runs SQL without parameters, and returns its rows.
 pub(super) async fn all_rows<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
@@ -278,7 +277,7 @@ pub(super) async fn all_rows<Db: Driver>(
     QueryResults::to(conn, text).await.into_rows()
 }
 
-/// Runs a text without parameters.
+/// Runs SQL without parameters.
 pub(super) async fn run<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
@@ -286,7 +285,7 @@ pub(super) async fn run<Db: Driver>(
     all_rows::<Db>(conn, text).await.map(drop)
 }
 
-/// Runs a text without parameters, and returns how many rows it changed.
+/// Runs SQL without parameters, and returns the number of affected rows.
 pub(super) async fn changed<Db: Driver>(
     conn: &mut Db::Connection,
     text: String,
@@ -296,7 +295,7 @@ pub(super) async fn changed<Db: Driver>(
     results.error.map_or(Ok(rows), Err)
 }
 
-/// Runs a text without parameters that returns one row.
+/// Runs SQL without parameters, and returns its only row.
 pub(super) async fn one_row<Db: Driver>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
@@ -305,7 +304,7 @@ pub(super) async fn one_row<Db: Driver>(
     rows.pop().ok_or(sqlx::Error::RowNotFound)
 }
 
-/// Begins a transaction that the driver counts, so that what a handler begins in it is a savepoint.
+/// Begins a transaction that the driver knows about, so that a handler's `begin()` creates a savepoint.
 pub(super) async fn begin_counted<Db: Database>(
     conn: &mut Db::Connection,
     text: impl Into<String>,
@@ -314,7 +313,7 @@ pub(super) async fn begin_counted<Db: Database>(
     Db::TransactionManager::begin(conn, Some(text)).await
 }
 
-/// Rolls back until the driver counts `depth` levels: 1 leaves the transaction, 0 nothing.
+/// Rolls back to the driver's transaction depth `depth`. A depth of 1 keeps the outer transaction open.
 pub(super) async fn unwind_to<Db: Database>(
     conn: &mut Db::Connection,
     depth: usize,
@@ -325,13 +324,13 @@ pub(super) async fn unwind_to<Db: Database>(
     Ok(())
 }
 
-/// The driver's depth, unless it is 1. A forgotten savepoint raises it, one that failed lowers it.
+/// Returns the driver's depth unless it is 1. A savepoint that was left open raises it, and a failed one lowers it.
 pub(super) fn uneven_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
     let depth = Db::TransactionManager::get_transaction_depth(conn);
     (depth != 1).then_some(depth)
 }
 
-/// Fails at an uneven depth, where the driver would confuse savepoints and transactions.
+/// Fails unless the depth is 1, because the driver would confuse savepoints and transactions.
 pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<()> {
     match uneven_depth::<Db>(conn) {
         None => Ok(()),
@@ -341,10 +340,10 @@ pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<(
     }
 }
 
-/// The driver is out of step with the server. The session must be closed.
+/// Returns the error for a driver that is out of sync with the server. The session must be closed.
 pub(super) fn garbled() -> sqlx::Error {
     sqlx::Error::Protocol(
-        "an answer belongs to another statement: a handler left one half-read".to_owned(),
+        "received the response to another statement, which a handler left half-read".to_owned(),
     )
 }
 

@@ -10,7 +10,7 @@ use super::driver::{Driver, Query};
 use super::time::microseconds;
 use crate::db::dead_letter::DeadLetterReason;
 
-/// Selects the entries that an [`Admin`](crate::Admin) method lists, counts or changes. An entry must meet every condition.
+/// The conditions that select entries for an [`Admin`](crate::Admin) method. An entry must meet every condition.
 ///
 /// Each method documents the conditions that it supports. It returns an error for any other condition, because
 /// ignoring one would apply a bulk action to more entries than intended.
@@ -40,6 +40,14 @@ pub struct Filter {
 }
 
 /// Whether a dead letter has been replayed.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::{DeadLetterState, Filter};
+///
+/// let filter = Filter::new().consumer("billing").state(DeadLetterState::Replayed);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum DeadLetterState {
@@ -60,6 +68,13 @@ impl Filter {
     }
 
     /// Selects the waiting message with this row id.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().id(42);
+    /// ```
     #[must_use]
     pub const fn id(mut self, id: i64) -> Self {
         self.id = Some(id);
@@ -67,6 +82,13 @@ impl Filter {
     }
 
     /// Selects the entries of one consumer.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().consumer("billing");
+    /// ```
     #[must_use]
     pub fn consumer(mut self, name: impl Into<String>) -> Self {
         self.consumer = Some(as_stored(name));
@@ -74,6 +96,13 @@ impl Filter {
     }
 
     /// Selects the dead letters from one source.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().source("orders");
+    /// ```
     #[must_use]
     pub fn source(mut self, name: impl Into<String>) -> Self {
         self.source = Some(as_stored(name));
@@ -81,6 +110,13 @@ impl Filter {
     }
 
     /// Selects the dead letters with this reason.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::{DeadLetterReason, Filter};
+    /// let filter = Filter::new().reason(DeadLetterReason::Undecodable);
+    /// ```
     #[must_use]
     pub const fn reason(mut self, reason: DeadLetterReason) -> Self {
         self.reason = Some(reason);
@@ -88,13 +124,29 @@ impl Filter {
     }
 
     /// Selects the messages of one type.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().message_type("OrderPlaced");
+    /// ```
     #[must_use]
     pub fn message_type(mut self, name: impl Into<String>) -> Self {
         self.message_type = Some(as_stored(name));
         self
     }
 
-    /// Selects the messages with one of these ids. An empty list selects nothing. A database may reject more than 30,000.
+    /// Selects the messages with one of these ids.
+    ///
+    /// An empty list selects nothing. A database may reject more than 30,000 ids.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().message_ids(["order-17", "order-18"]);
+    /// ```
     #[must_use]
     pub fn message_ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
         self.message_ids = Some(ids.into_iter().map(as_stored).collect());
@@ -102,6 +154,13 @@ impl Filter {
     }
 
     /// Selects the dead letters in this state. Defaults to [`DeadLetterState::Open`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::{DeadLetterState, Filter};
+    /// let filter = Filter::new().state(DeadLetterState::All);
+    /// ```
     #[must_use]
     pub const fn state(mut self, state: DeadLetterState) -> Self {
         self.state = Some(state);
@@ -109,6 +168,15 @@ impl Filter {
     }
 
     /// Selects the stored messages that were received at or after `time`, by the database's clock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use inbox_runtime::admin::Filter;
+    /// let an_hour_ago = SystemTime::now() - Duration::from_secs(3600);
+    /// let filter = Filter::new().since(an_hour_ago);
+    /// ```
     #[must_use]
     pub const fn since(mut self, time: SystemTime) -> Self {
         self.since = Some(time);
@@ -116,6 +184,15 @@ impl Filter {
     }
 
     /// Selects the stored messages that were received before `time`, by the database's clock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use inbox_runtime::admin::Filter;
+    /// let an_hour_ago = SystemTime::now() - Duration::from_secs(3600);
+    /// let filter = Filter::new().until(an_hour_ago);
+    /// ```
     #[must_use]
     pub const fn until(mut self, time: SystemTime) -> Self {
         self.until = Some(time);
@@ -124,7 +201,18 @@ impl Filter {
 
     /// Excludes messages that failed or were processed after `time`, by the database's clock.
     ///
-    /// Pass [`Admin::now`](crate::Admin::now) before you show a count and ask for confirmation. The action then leaves newer entries alone.
+    /// Pass [`Admin::now`](crate::Admin::now) before you show a count and ask for confirmation. The action then leaves
+    /// newer entries alone.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// let filter = Filter::new().consumer("billing").as_of(admin.now().await?);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub const fn as_of(mut self, time: SystemTime) -> Self {
         self.as_of = Some(time);
@@ -132,6 +220,13 @@ impl Filter {
     }
 
     /// Lists dead letters oldest first instead of newest first.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().oldest_first().limit(10);
+    /// ```
     #[must_use]
     pub const fn oldest_first(mut self) -> Self {
         self.oldest_first = true;
@@ -139,6 +234,17 @@ impl Filter {
     }
 
     /// Continues a list after the entry with this id, which need not exist anymore. Pass the previous page's `next`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::{DeadLetterEntry, Filter, Page};
+    /// # fn example(page: Page<DeadLetterEntry>) {
+    /// if let Some(id) = page.next {
+    ///     let next_page = Filter::new().after(id);
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub const fn after(mut self, id: i64) -> Self {
         self.after = Some(id);
@@ -148,6 +254,13 @@ impl Filter {
     /// Sets the length of a list, or the number at which a count stops.
     ///
     /// A list has 50 entries by default. Its limit is clamped to between 1 and 1,000. A count has no limit by default.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().limit(200);
+    /// ```
     #[must_use]
     pub const fn limit(mut self, limit: u32) -> Self {
         self.limit = Some(limit);

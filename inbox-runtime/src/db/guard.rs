@@ -1,21 +1,19 @@
-//! Keeps what a dropped future left half done away from the pool's next user.
+//! Prevents a canceled future from returning a connection with an open transaction to the pool.
 
 use sqlx::Database;
 use sqlx::pool::PoolConnection;
 
-/// A connection that goes back to the pool only when its transaction is known to have ended.
+/// A connection that returns to the pool only when its transaction is known to have ended.
 ///
-/// A driver that is dropped while BEGIN is under way need not know of the transaction, and would not roll it back.
+/// If a future is dropped during BEGIN, the driver may not know about the transaction and would not roll it back.
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard<Db: Database> {
-    /// The connection.
     pub(crate) conn: PoolConnection<Db>,
-    /// Whether nothing is open or under way on it.
+    /// Whether the connection has no open transaction or running statement.
     pub(crate) is_done: bool,
 }
 
 impl<Db: Database> ConnectionGuard<Db> {
-    /// Guards a connection whose work is not done yet.
     pub(crate) const fn new(conn: PoolConnection<Db>) -> Self {
         Self {
             conn,

@@ -1,9 +1,9 @@
-//! Locks by name, for what only one transaction may do at a time.
+//! Named locks, for work that only one transaction may do at a time.
 
 use super::dialect::Dialect;
 use super::driver::Query;
 
-/// Waits for a lock that ends with the transaction.
+/// Waits for a lock and holds it until the transaction ends.
 pub(super) async fn lock<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -13,7 +13,7 @@ pub(super) async fn lock<Db: Dialect>(
     upsert.id(name).execute(conn).await.map(drop)
 }
 
-/// The statement for a name that is given as SQL. An upsert locks its row even if it changes nothing.
+/// Returns the locking statement. `name` is an SQL expression. An upsert locks its row even if it changes nothing.
 pub(super) fn locking<Db: Dialect>(statements: &Db::Statements, name: &str) -> String {
     let locks = &Db::table_names(statements).locks;
     let or_lock = Db::on_conflict(locks, "name", &[("name", "excluded.name")], "FALSE");

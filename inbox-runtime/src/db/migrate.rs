@@ -1,4 +1,4 @@
-//! Runs the published SQL files with the table names that the user chose.
+//! Runs the migration files with the table names that the user chose.
 
 use inbox_core::{TableKind, Tables};
 use sqlx::migrate::{Migration, MigrationType, Migrator};
@@ -12,43 +12,55 @@ const MIGRATIONS: [&str; 1] = ["inbox"];
 /// The SQL files of one database.
 pub(super) type Files = [&'static str; MIGRATIONS.len()];
 
-/// Why the tables could not be created or upgraded.
+/// The error returned when the inbox tables cannot be created or upgraded.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(pool: sqlx::PgPool) {
+/// use inbox_runtime::MigrationError;
+///
+/// if let Err(MigrationError::Database(error)) = inbox_runtime::migrate(&pool).await {
+///     eprintln!("the database is unavailable: {error}");
+/// }
+/// # }
+/// ```
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrationError {
-    /// A table or schema name cannot be used.
+    /// A table or schema name is invalid.
     #[error(transparent)]
     InvalidTableNames(#[from] inbox_core::InvalidTableNames),
-    /// The database has no schemas.
+    /// A schema was configured, but the database does not support schemas.
     #[error("{database} has no schemas: remove `.schema({schema:?})`")]
     NoSchemas {
-        /// The database.
+        /// The name of the database system.
         database: &'static str,
-        /// The schema asked for.
+        /// The configured schema.
         schema: String,
     },
-    /// The connection has no database, and none was asked for.
+    /// Neither the connection URL nor the configured schema names a database. Only MySQL and MariaDB return this.
     #[error(
-        "the connection has no database for the inbox tables: name one in its address, or with `.schema(..)`"
+        "the connection has no database for the inbox tables: set one in its URL, or with `.schema(..)`"
     )]
     NoDatabase,
     /// The migration failed.
     #[error("the inbox tables could not be migrated")]
     Migrate(#[from] sqlx::migrate::MigrateError),
-    /// No connection, or a query failed.
+    /// Connecting failed, or a query outside the migration failed.
     #[error("the inbox tables could not be migrated")]
     Database(#[from] sqlx::Error),
 }
 
 inbox_core::debug_in_words!(MigrationError);
 
-/// The name and the SQL of each of these migrations, for tables with these names.
+/// Returns the name and SQL of each migration, with the configured table names substituted.
 pub(crate) fn migrations<'a, Db: Dialect>(
     files: &'a [&str],
     tables: &'a Tables,
 ) -> impl Iterator<Item = (&'static str, String)> {
     let published = Tables::default();
-    // The name of an index is that of its table and a suffix.
+    // An index is named after its table, plus a suffix.
     let rename = move |word: &str| {
         TableKind::ALL.iter().find_map(|&kind| {
             let chosen = tables.name(kind);
@@ -62,7 +74,7 @@ pub(crate) fn migrations<'a, Db: Dialect>(
     MIGRATIONS.into_iter().zip(files)
 }
 
-/// A migrator with a ledger of its own, apart from the application's `_sqlx_migrations`.
+/// Returns a migrator that records its history in its own table, not in the application's `_sqlx_migrations`.
 pub(super) fn migrator<Db: Dialect>(files: Files, tables: &Tables) -> Migrator {
     let migrations = (1..).zip(migrations::<Db>(&files, tables));
     let migrations = migrations.map(|(version, (name, sql))| {

@@ -1,26 +1,26 @@
-//! All SQL: a file for each subject, and a folder for each database.
+//! The storage layer, with a file for each subject and a folder for each database.
 //!
 //! A subject's file has its types, the SQL that all databases share, and a trait for the rest. The file of the same
 //! name in a database's folder implements that trait.
 //!
 //! | file | subject |
 //! |---|---|
-//! | `migrate`, `schema`, `inspect` | start-up: create the tables, check them, check the settings |
-//! | `session` | a worker's connection: begin, roll back, clean up after a handler |
-//! | `guard` | any other connection: closed unless its work came to an end |
-//! | `claim` | claim messages, and look at the claims that exist |
-//! | `commit` | fence and commit a handler's transaction |
-//! | `attempts`, `dead_letters` | failures: count, give up |
-//! | `stored/` | messages that wait in the database: receipt, parking, order, leases, replays |
-//! | `outbox/` | messages to publish: write, take, record, look at |
-//! | `steps` | the answers of calls to outside services |
-//! | `lock` | what only one transaction may do at a time |
+//! | `migrate`, `schema`, `inspect` | startup: creating the tables, and checking tables and settings |
+//! | `session` | a worker's connection: beginning, rolling back, cleaning up after a handler |
+//! | `guard` | any other connection, which is closed if its work is canceled |
+//! | `claim` | inserting and reading claims |
+//! | `commit` | fencing and committing a handler's transaction |
+//! | `attempts`, `dead_letters` | counting failures and dead-lettering messages |
+//! | `stored/` | messages in the database: storing, parking, ordering, leasing, replaying |
+//! | `outbox/` | reading outgoing messages and recording their outcomes |
+//! | `steps` | the results of external calls |
+//! | `lock` | named locks |
 //! | `consumers` | each consumer's retention, id rules and pause |
 //! | `retention` | the purge |
-//! | `filter`, `audit` | what an operator selects; the log of their changes |
-//! | `reports`, `statistics` | what inboxes tell operators; how large the tables are |
-//! | `testing` | what the testing kit reads, and its clock |
-//! | `dialect`, `driver`, `sql`, `tables`, `time` | how shared SQL is spelled, sent and read |
+//! | `filter`, `audit` | the operator's filters and the audit log |
+//! | `reports`, `statistics` | monitoring reports and table statistics |
+//! | `testing` | the test kit's queries and simulated time |
+//! | `dialect`, `driver`, `sql`, `tables`, `time` | building, sending and reading shared SQL |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]

@@ -1,4 +1,4 @@
-//! What inboxes leave for operators: documents under a kind and a name.
+//! Monitoring reports: JSON documents that are keyed by a kind and a name.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,35 +9,32 @@ use super::dialect::Dialect;
 use super::driver::{Query, changed};
 use super::time::moment;
 
-/// A kind of document. Other versions read it too, so fields are only added, and with a default.
+/// A kind of report. Other versions read it too, so only add fields, and give each a default.
 pub(crate) trait Report: Serialize + DeserializeOwned {
-    /// Its word in the table.
+    /// The value of the `kind` column.
     const KIND: &'static str;
 }
 
-/// A document with its row.
 #[derive(Debug, Clone)]
 pub(crate) struct Timestamped<R> {
-    /// By the database's clock.
+    /// The time of the write, by the database's clock.
     pub(crate) written_at: SystemTime,
-    /// The document.
     pub(crate) report: R,
 }
 
-/// The table of reports on one connection. Each method runs by itself, and fails with what the database answers.
+/// The reports table on one connection. Its methods need no transaction.
 pub(crate) struct ReportRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
 }
 
 impl<'c, Db: Dialect> ReportRows<'c, Db> {
-    /// The table on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).reports;
         Self { conn, table }
     }
 
-    /// Writes a document, in place of the one with its name.
+    /// Writes a report, replacing any with the same name.
     pub(crate) async fn put<R: Report + Sync>(
         &mut self,
         name: &str,
@@ -49,7 +46,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         self.upsert(R::KIND, name, &json, lifetime, "TRUE").await
     }
 
-    /// Answers `true` to one of those who ask for a document that has expired: that one is to renew it.
+    /// Returns `true` to exactly one caller when a report is missing or expired. That caller must renew it.
     pub(crate) async fn take_turn<R: Report>(
         &mut self,
         name: &str,
@@ -57,7 +54,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     ) -> sqlx::Result<bool> {
         self.upsert(R::KIND, name, "null", Duration::ZERO, "FALSE")
             .await?;
-        // A time far ahead comes from a clock that has been set back since.
+        // A `written_at` far in the future means that the clock was set back.
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET written_at = {now}, expires_at = {} \
              WHERE kind = $1 AND name = $2 AND (expires_at <= {now} OR written_at > {})",
@@ -70,7 +67,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         Ok(update.execute(self.conn).await? > 0)
     }
 
-    /// The documents of a kind, the latest first. Those that this version cannot read are left out.
+    /// Returns the reports of one kind, newest first. Skips any that this version cannot parse.
     pub(crate) async fn all<R: Report>(&mut self, limit: u32) -> sqlx::Result<Vec<Timestamped<R>>> {
         let select = Query::<Db>::new(format!(
             "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {limit}",
@@ -87,7 +84,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         Ok(all)
     }
 
-    /// Deletes the documents of these kinds that have expired.
+    /// Deletes the expired reports of these kinds.
     pub(crate) async fn remove_expired(&mut self, kinds: &[&str]) -> sqlx::Result<()> {
         let (table, kinds, now) = (self.table, kinds.join("', '"), Db::CURRENT_TIME);
         let delete =

@@ -5,7 +5,7 @@ use inbox_core::Response;
 use super::claim::{BY_KEY, ClaimKey};
 use super::dialect::Dialect;
 
-/// Writes the answer of a transaction, if it has one.
+/// Saves the transaction's response, if it has one.
 #[cfg(any(feature = "mysql", feature = "sqlite"))]
 pub(super) async fn store<Db: Dialect>(
     conn: &mut Db::Connection,
@@ -22,7 +22,7 @@ pub(super) async fn store<Db: Dialect>(
     update.bytes(&response).execute(conn).await.map(drop)
 }
 
-/// The answer of a claim, which must exist.
+/// Loads the response of a claim. The claim must exist.
 pub(crate) async fn load<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -30,7 +30,7 @@ pub(crate) async fn load<Db: Dialect>(
 ) -> sqlx::Result<Option<Response>> {
     let processed = &Db::table_names(statements).processed;
     let select = key.query::<Db>(format!("SELECT response FROM {processed} WHERE {BY_KEY}"));
-    // Planned each time, because the table grows from nothing.
+    // Not cached, because a plan made for the empty table would become slow as it grows.
     let stored = select.uncached().one(conn).await?.optional_bytes(0)?;
     Ok(stored.and_then(|stored| decode(&stored)))
 }

@@ -7,13 +7,13 @@ use super::driver::one_row;
 use super::tables::TableNames;
 use super::time::moment;
 
-/// How long a batch waits for a lock: whoever holds it has more important things to do.
+/// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a statement of a batch may take: it would keep its locks even after its client is gone.
+/// The timeout for a batch's statements. Without one, a statement would keep its locks after its client is gone.
 pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Removes what is older than the retention, in batches.
+/// Deletes expired rows in batches.
 pub(crate) trait Purging: Dialect {
     /// Reads the database's clock.
     fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
@@ -23,17 +23,15 @@ pub(crate) trait Purging: Dialect {
         }
     }
 
-    /// Runs one batch in one short transaction of its own, which waits for no other session for long.
+    /// Runs one batch in its own short transaction.
     ///
-    /// It examines at most so many expired rows, the oldest first, and finds them by their time in an index. It
-    /// removes those that nothing open needs: no open dead letter and no message that waits in the database.
-    ///
-    /// Only one session at a time runs batches: who does is decided inside the transaction and ends with it.
+    /// The batch examines up to `limit` expired rows, oldest first, using the index on their time. It deletes those
+    /// that no open dead letter or waiting message needs. A lock ensures that only one session runs a batch at a time.
     ///
     /// # Errors
     ///
-    /// What the database answers, or that it was busy. A transaction may be open then, and settings of the session
-    /// changed: the connection must be closed. The same goes for a future that was dropped.
+    /// Returns an error if a statement fails or times out. The connection must then be closed, because it may have an
+    /// open transaction or changed settings. The same applies if the future is dropped.
     fn purge(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -41,38 +39,37 @@ pub(crate) trait Purging: Dialect {
     ) -> impl Future<Output = sqlx::Result<Purged>> + Send;
 }
 
-/// What one batch of a purge looks at.
+/// The parameters of one purge batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PurgeBatch<'a> {
-    /// Which rows.
     pub(crate) rows: PurgeTarget,
-    /// Rows from before this time have expired. The batch itself reads no clock.
+    /// Rows older than this have expired. The batch itself reads no clock.
     pub(crate) cutoff: SystemTime,
-    /// How many rows it examines, and so removes, at most.
+    /// The maximum number of rows to examine.
     pub(crate) limit: u32,
-    /// Where the batch before it came to; `None`: it begins with the oldest row.
+    /// Where the previous batch ended, or `None` to start with the oldest row.
     pub(crate) from: Option<&'a PurgePosition>,
 }
 
-/// Rows that expire.
+/// A kind of row that expires.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 pub(crate) enum PurgeTarget {
-    /// Claims, by the time at which they were made.
+    /// Claims, which expire by their creation time.
     Claims,
-    /// Counted failures, by the time of the last one.
+    /// Attempt counts, which expire by their last failure.
     Attempts,
-    /// Stored messages, by the time at which they were done.
+    /// Stored messages, which expire by the time they were marked as done.
     Stored,
-    /// Messages of the outbox, by the time at which they were sent.
+    /// Outbox messages, which expire by the time they were sent.
     Sent,
-    /// The answers of steps, by the time at which they were stored.
+    /// Step results, which expire by the time they were stored.
     Steps,
 }
 
 impl PurgeTarget {
-    /// Their table, and the column with their time.
+    /// Returns the table and the column that expiry is based on.
     pub(super) fn table_and_time(self, tables: &TableNames) -> (&str, &'static str) {
         match self {
             Self::Claims => (&tables.processed, "received_at"),
@@ -83,7 +80,7 @@ impl PurgeTarget {
         }
     }
 
-    /// The columns that tell one of them from the others.
+    /// Returns the columns that identify a row.
     pub(super) const fn key(self) -> &'static [&'static str] {
         match self {
             Self::Sent => &["id"],
@@ -93,17 +90,17 @@ impl PurgeTarget {
     }
 }
 
-/// How far a purge has come: what lies before was examined.
+/// The position up to which a purge has examined rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PurgePosition {
-    /// The time of the last row examined, as the database writes it.
+    /// The time of the last examined row, in the database's text format.
     pub(crate) at: String,
-    /// How many rows of that very time were examined and kept. They come first again, however many they are.
+    /// The number of rows with exactly that time that were kept. The next batch skips them with OFFSET.
     pub(crate) kept: i64,
 }
 
 impl PurgePosition {
-    /// The position after a batch that came to `at` and kept `kept` rows of that time.
+    /// Returns the position after a batch that reached `at` and kept `kept` rows with that time.
     pub(crate) fn after(from: Option<&Self>, at: String, kept: i64) -> Self {
         let before = from
             .filter(|from| from.at == at)
@@ -115,24 +112,24 @@ impl PurgePosition {
     }
 }
 
-/// What a batch of a purge did.
+/// The result of a purge batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Purged {
-    /// Nothing: another session is at it.
+    /// Another session is purging, so this batch did nothing.
     Elsewhere,
-    /// It did its part.
+    /// The batch ran.
     Rows {
-        /// How many expired rows it looked at. Fewer than the limit: there are no more.
+        /// The number of expired rows examined. If it is below the limit, there are no more.
         examined: u64,
-        /// How many of them it removed; the others are still needed.
+        /// The number of rows deleted. The others are still needed.
         removed: u64,
         /// Where the next batch begins.
         next: Option<PurgePosition>,
     },
 }
 
-/// The condition that a dead letter or a waiting message still needs the row `old`. One without a consumer stands
-/// for all consumers, and a stored message that is not done needs itself.
+/// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
+/// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
     if rows == PurgeTarget::Sent {
         return "FALSE".to_owned();

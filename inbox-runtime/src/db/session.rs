@@ -1,4 +1,4 @@
-//! A worker's connection: it writes only in our transactions, and nothing of one handler reaches the next.
+//! A worker's connection. It writes only inside the inbox's transactions, and is cleaned up between them.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,24 +9,25 @@ use sqlx::Pool;
 
 use super::dialect::Dialect;
 
-/// How long ending a statement over another connection may take.
+/// The timeout for canceling a statement from another connection.
 pub(super) const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a transaction must state when it begins.
+/// The settings that a transaction begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransactionOptions {
     /// The isolation level.
     pub isolation: Isolation,
-    /// How long the claim may wait for a copy that is in work elsewhere.
+    /// How long the claim may wait for another process that is handling the same message.
     pub claim_timeout: Duration,
-    /// How long the transaction may sit idle before the server ends it: what frees the locks of a process
-    /// that the network has cut off.
+    /// How long the transaction may be idle before the server ends it. This frees the locks of a process that has lost
+    /// its network connection.
     pub idle_limit: Duration,
 }
 
-/// How a database runs a worker's session. After an error of any method but `begin` and `commit`, it must be closed.
+/// The database-specific part of a worker's session. After an error from any method except `begin` and `commit`, the
+/// session must be closed.
 pub(crate) trait Sessions: Dialect {
-    /// What is known of a session.
+    /// The client-side state of a session.
     type State: fmt::Debug + Send + Sync + 'static;
 
     /// Prepares a connection that was taken from `pool`.
@@ -36,24 +37,24 @@ pub(crate) trait Sessions: Dialect {
         pool: &Pool<Self>,
     ) -> impl Future<Output = sqlx::Result<Self::State>> + Send;
 
-    /// Makes the connection fit to go back to the pool.
+    /// Restores the connection so that it can return to the pool.
     fn reset(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Removes what handlers left on the session, ahead of the next transaction, which would do so otherwise.
+    /// Removes the session state that handlers left behind. Otherwise the next transaction does this when it begins.
     fn clean_up(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// The text that begins a transaction with these options.
+    /// Returns the SQL that begins a transaction with these options.
     fn begin_text(statements: &Self::Statements, options: &TransactionOptions) -> String;
 
-    /// Begins a transaction with such a text, on a clean session.
+    /// Cleans up the session if necessary, and begins a transaction with SQL from `begin_text`.
     fn begin(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -68,22 +69,22 @@ pub(crate) trait Sessions: Dialect {
         state: &mut Self::State,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Rolls back whatever is open, savepoints included.
+    /// Rolls back any open transaction, including its savepoints.
     fn roll_back(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Ends a running statement, where closing the connection does not. The future takes some seconds at most.
+    /// Cancels a running statement, on databases where closing the connection does not. Takes a few seconds at most.
     fn interrupt(_state: &Self::State) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Notes that a handler may have changed the session beyond its transaction.
+    /// Records that a handler may have made a change that outlasts its transaction.
     fn mark_dirty(_state: &mut Self::State) {}
 
-    /// Whether a handler changed what cannot be set back, so that the session must be closed.
+    /// Returns `true` if a handler made a change that cannot be undone, so that the session must be closed.
     fn is_spent(_state: &Self::State) -> bool {
         false
     }

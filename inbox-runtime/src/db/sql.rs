@@ -2,7 +2,7 @@
 
 use super::tables::TableNames;
 
-/// Includes all statements of one database as one text.
+/// Concatenates the SQL files of one database.
 macro_rules! sql_files {
     ($database:literal) => {
         concat!(
@@ -129,7 +129,7 @@ impl Template {
         }
     }
 
-    /// Returns the statement with the remaining placeholders replaced. One without a value stays, so the server rejects it.
+    /// Fills in the remaining placeholders. One without a value is left in place, so that the server rejects it.
     pub(super) fn fill(&self, values: &[(&str, &str)]) -> String {
         let mut sql =
             String::with_capacity(self.parts.first().map_or(0, |(text, _)| 2 * text.len()));

@@ -1,4 +1,4 @@
-//! Measures the tables: what waits in them, and how large they are. Counts are bounded, and nothing is locked.
+//! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,45 +14,53 @@ use super::retention::{PurgeTarget, is_needed};
 use super::tables::TableNames;
 use super::time::microseconds;
 
-/// Where counting stops.
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 
-/// Among how many rows the oldest is looked for.
+/// The number of rows to search for the oldest waiting message.
 const SAMPLE: u64 = 10_000;
 
 /// The number of messages that are not finished. Each count stops at [`OutboxSize::MAX_COUNT`].
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let unfinished = admin.status().await?.unfinished;
+/// println!("{} dead letters, {} waiting", unfinished.dead_letters, unfinished.waiting);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Unfinished {
     /// Open dead letters.
     pub dead_letters: u64,
-    /// Messages that wait for their attempt, their time or their turn.
+    /// Messages that are waiting for an attempt, a scheduled time or an earlier message with their ordering key.
     pub waiting: u64,
-    /// For how long the oldest of them has been overdue or failing.
+    /// How long the oldest waiting message has been overdue or failing.
     pub oldest_waiting: Duration,
     /// Ordering keys that are blocked by a dead letter.
     pub blocked_keys: u64,
-    /// What is not sent.
+    /// Unsent outbox messages.
     pub outbox: OutboxSize,
 }
 
-/// One table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableSize {
-    /// Without its schema.
+    /// The table's name, without its schema.
     pub(crate) name: String,
-    /// Counted up to [`OutboxSize::MAX_COUNT`]; beyond that the database's estimate.
+    /// The exact count up to [`OutboxSize::MAX_COUNT`], and the database's estimate above that.
     pub(crate) rows: u64,
-    /// With its indexes.
+    /// The size including indexes.
     pub(crate) bytes: u64,
     /// Which of its rows expire.
     pub(crate) expiring: Option<PurgeTarget>,
-    /// The age of the oldest row that nothing but its retention keeps.
+    /// The age of the oldest row that the purge may delete once it expires.
     pub(crate) oldest: Option<Duration>,
 }
 
-/// The tables on one connection. Every method fails with what the database answers.
+/// The statistics queries on one connection.
 pub(crate) struct StatisticsRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     statements: &'c Db::Statements,
@@ -60,7 +68,6 @@ pub(crate) struct StatisticsRows<'c, Db: Dialect> {
 }
 
 impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
-    /// The tables on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self {
@@ -70,7 +77,6 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
         }
     }
 
-    /// Counts what is not finished.
     pub(crate) async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
         let TableNames {
             messages,
@@ -78,7 +84,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
             dead_letters,
             ..
         } = self.tables;
-        // The condition of the index of aggregates.
+        // Repeats the condition of the partial index on ordering keys, so that the index is used.
         let in_key_index = |status| {
             format!(
                 "{messages} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'"
@@ -156,7 +162,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
         Ok(sizes)
     }
 
-    /// Counts the rows from before `cutoff`, up to `limit`.
+    /// Counts the rows older than `cutoff`, up to `limit`.
     pub(crate) async fn expired(
         &mut self,
         rows: PurgeTarget,
@@ -175,7 +181,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
             .integer(0)
     }
 
-    /// Whether a message has its claim.
+    /// Returns `true` if the message has a claim.
     pub(crate) async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let select = key.query::<Db>(format!(
             "SELECT 1 FROM {} WHERE {BY_KEY}",
@@ -185,7 +191,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
     }
 }
 
-/// A subquery for [`TableSize::oldest`]. It gives up behind a thousand rows that are still needed.
+/// Returns a subquery for [`TableSize::oldest`]. It finds nothing if the oldest 1,000 rows are all still needed.
 fn oldest<Db: Dialect>(rows: PurgeTarget, tables: &TableNames) -> String {
     let (table, time) = rows.table_and_time(tables);
     format!(

@@ -1,4 +1,4 @@
-//! The answers of calls to outside services. Until it has one, a step's row is a lease: no copy of the message calls too.
+//! The results of external calls. A row without a result is a lease, which stops other copies from making the call.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use super::dialect::Dialect;
 use super::driver::Query;
 
-/// Under what one attempt at a message makes its calls.
+/// The lease under which one attempt makes its external calls.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StepLease {
     token: u64,
@@ -17,7 +17,7 @@ pub(crate) struct StepLease {
 }
 
 impl StepLease {
-    /// One that no other attempt has, and that runs out after `duration` unless it is renewed.
+    /// Creates a unique lease that expires after `duration` unless it is renewed.
     pub(crate) fn new(duration: Duration) -> Self {
         let token = fastrand::u64(..);
         Self { token, duration }
@@ -32,27 +32,22 @@ impl StepLease {
     }
 }
 
-/// What an attempt finds when it comes to a step.
+/// The state in which an attempt finds a step.
 #[derive(Debug)]
 pub(crate) enum StepState {
-    /// An earlier attempt has made the call.
+    /// An earlier attempt made the call.
     Completed {
-        /// What it got.
         result: StepResult,
-        /// Of the message that it had, which may have been another one with this id.
+        /// The hash of that attempt's payload, which differs if the id was reused.
         payload_hash: Option<Vec<u8>>,
     },
-    /// This one may make it.
+    /// This attempt holds the lease and may make the call.
     Leased,
-    /// Another makes it now.
+    /// Another attempt is making the call.
     Busy,
 }
 
 /// The steps of one message, in the open transaction.
-///
-/// # Errors
-///
-/// Every method fails with what the database answers.
 pub(crate) struct StepRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
@@ -69,7 +64,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         Self { conn, table, key }
     }
 
-    /// The answer of a step, if it has one.
+    /// Returns a step's stored result, if it has one.
     pub(crate) async fn result(&mut self, step: &str) -> sqlx::Result<Option<StepResult>> {
         Ok(match self.state(step).await? {
             StepState::Completed { result, .. } => Some(result),
@@ -77,7 +72,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         })
     }
 
-    /// Whether somebody makes a call for this message now.
+    /// Returns `true` if an external call for this message is in progress.
     pub(crate) async fn is_leased(&mut self, max_lease: Duration) -> sqlx::Result<bool> {
         let select = format!(
             "SELECT 1 FROM {} WHERE {BY_KEY} AND result IS NULL AND NOT ({}) LIMIT 1",
@@ -87,7 +82,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         Ok(self.query(select).optional(self.conn).await?.is_some())
     }
 
-    /// Of a step that is not ours.
+    /// Returns the state of a step that this attempt has not leased.
     async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
         let select = format!(
             "SELECT signature, result, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND result IS NOT NULL",
@@ -103,7 +98,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         })
     }
 
-    /// Leases a step that has neither an answer nor a lease of another attempt.
+    /// Leases a step, unless it has a result or another attempt holds its lease.
     pub(crate) async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
         self.lock(step, lease).await?;
         let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
@@ -122,7 +117,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         self.state(step).await
     }
 
-    /// Stores an answer, also after the lease was lost. Returns the one that counts, which is the first that was stored.
+    /// Stores a result, even if the lease was lost. The first stored result wins, and is returned.
     pub(crate) async fn store(
         &mut self,
         step: &str,
@@ -149,7 +144,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         self.result(step).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Lets the lease of the steps that have no answer yet last for its duration from now.
+    /// Extends the lease of the steps that have no result yet.
     pub(crate) async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let update = format!(
             "UPDATE {} SET leased_until = {}, written_at = {} WHERE {}",
@@ -161,13 +156,13 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         self.query(update).execute(self.conn).await.map(drop)
     }
 
-    /// Ends it, so that the next attempt need not wait.
+    /// Releases the lease, so that the next attempt need not wait.
     pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let delete = format!("DELETE FROM {} WHERE {}", self.table, are_incomplete(lease));
         self.query(delete).execute(self.conn).await.map(drop)
     }
 
-    /// Locks the row of a step, and makes it under this lease if there is none.
+    /// Locks a step's row, and creates it under this lease if it is missing.
     async fn lock(&mut self, step: &str, lease: StepLease) -> sqlx::Result<()> {
         let key = format!("{KEY_COLUMNS}, step");
         let upsert = format!(
@@ -185,13 +180,13 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             .map(drop)
     }
 
-    /// Planned each time, because the table grows from nothing.
+    /// Not cached, because a plan made for the empty table would become slow as it grows.
     fn query(&self, text: String) -> Query<'c, Db> {
         self.key.query(text).uncached()
     }
 }
 
-/// A lease from the future was dated by a clock that has been set back since.
+/// A lease that was written in the future counts as expired, because the clock has since been set back.
 fn is_expired<Db: Dialect>(max_lease: Duration) -> String {
     let future = Db::now_plus(&max_lease.as_micros().to_string());
     let is_over = Db::is_reached("leased_until", Db::CURRENT_TIME);

@@ -2,7 +2,7 @@
 
 use inbox_core::{Database, TableKind, Tables};
 
-/// The tables, quoted and with their schema, so that no setting of a session can redirect a statement.
+/// The quoted, schema-qualified table names, so that no session setting can redirect a statement.
 #[derive(Debug)]
 pub(crate) struct TableNames {
     pub(super) processed: String,

@@ -1,4 +1,4 @@
-//! What the testing kit asks of tables that are its own: what is unfinished, what became of a message, and another time.
+//! The test kit's queries on its own tables: finding unfinished work, reading outcomes and advancing time.
 
 use std::time::Duration;
 
@@ -10,27 +10,27 @@ use super::driver::{Query, one_row, run};
 use super::tables::TableNames;
 use crate::db::dead_letter::DeadLetterReason;
 
-/// The tables on one connection. Each method runs by itself, and fails with what the database answers.
+/// The test kit's tables on one connection. Its methods need no transaction.
 pub(crate) struct TestRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     tables: &'c TableNames,
 }
 
-/// The work in the table of messages, as one statement saw it.
+/// A snapshot of the unfinished work in the messages table.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WorkLeft {
-    /// A message is in work, or its aggregate has not advanced yet.
+    /// Whether a message is leased, or has ended without its ordering key having advanced yet.
     pub(crate) has_leases: bool,
-    /// There is work for the reaper.
+    /// Whether there is work for the reaper.
     pub(crate) has_stale: bool,
-    /// How long until the next message is due; zero if one is.
+    /// The time until the next message is due, or zero if one is due now.
     pub(crate) next_due: Option<Duration>,
 }
 
-/// What the tables know of one message and one consumer.
+/// The state of one message for one consumer.
 #[derive(Debug, Clone)]
 pub(crate) struct MessageState {
-    /// The failure of its open dead letter.
+    /// The error text of its open dead letter.
     pub(crate) dead_letter: Option<String>,
     /// Whether it was processed.
     pub(crate) is_claimed: bool,
@@ -39,13 +39,11 @@ pub(crate) struct MessageState {
 }
 
 impl<'c, Db: Dialect> TestRows<'c, Db> {
-    /// The tables on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self { conn, tables }
     }
 
-    /// Drops all tables.
     pub(crate) async fn drop_tables(
         conn: &mut Db::Connection,
         tables: &Tables,
@@ -57,7 +55,6 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         Ok(())
     }
 
-    /// Looks for work.
     pub(crate) async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
         let first = |condition: &str| {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
@@ -73,7 +70,6 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         })
     }
 
-    /// What became of a message.
     pub(crate) async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
@@ -93,7 +89,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         })
     }
 
-    /// The failure of the latest dead letter with this reason.
+    /// Returns the error text of the latest dead letter with this reason.
     pub(crate) async fn last_dead_letter(
         &mut self,
         reason: DeadLetterReason,
@@ -109,11 +105,11 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             .optional_text(0)
     }
 
-    /// Makes what waits older. Every decision about time compares a row with the database's clock, so that is as if
-    /// the time had passed.
+    /// Simulates the passing of `time` by moving timestamps back. This works because every decision about time compares
+    /// a row with the database's clock.
     pub(crate) async fn age(&mut self, time: Duration) -> sqlx::Result<()> {
         let tables = self.tables;
-        // The messages last: once they are due, they may run.
+        // Update the messages last, because they may run as soon as they are due.
         for (table, columns) in [
             (&tables.attempts, &["first_failed_at", "last_failed_at"][..]),
             (&tables.outbox, &["next_attempt_at"]),
@@ -132,7 +128,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         Ok(())
     }
 
-    /// Ends the leases that a dead process has left.
+    /// Expires all leases, such as those that a crashed process left.
     pub(crate) async fn expire_leases(&mut self) -> sqlx::Result<()> {
         let (
             TableNames {
@@ -150,7 +146,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 }
 
-/// The microseconds until a time.
+/// Returns an expression for the microseconds until `time`.
 fn until<Db: Dialect>(time: &str) -> String {
     format!("-({})", age::<Db>(time))
 }

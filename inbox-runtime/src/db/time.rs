@@ -1,4 +1,4 @@
-//! Converts between the times of a database, as microseconds since 1970, and those of Rust.
+//! Converts between `SystemTime` and microseconds since 1970.
 
 use std::time::{Duration, SystemTime};
 

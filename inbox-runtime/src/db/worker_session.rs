@@ -19,7 +19,7 @@ use crate::db::{
     StoredRows, TransactionOptions, attempts, commit, response,
 };
 
-/// The statements of one inbox, resolved at start-up and shared by its sessions.
+/// The statements of one inbox, resolved at startup and shared by its sessions.
 pub struct SessionConfig<Db: InboxDatabase> {
     statements: Db::Statements,
     target: Arc<Target>,
@@ -37,7 +37,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         }
     }
 
-    /// Says what checks the messages that handlers publish, how large they may be, and whether other processes are told.
+    /// Sets the publisher that validates outgoing messages, their size limit, and whether to notify other processes.
     pub(crate) fn publishing(
         mut self,
         publisher: Option<Arc<dyn Publisher>>,
@@ -53,25 +53,23 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         self
     }
 
-    /// Lets a test fail statements of handlers.
+    /// Lets a test inject faults into handlers' statements.
     pub(crate) fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
         self.fault = fault;
         self
     }
 
-    /// The statements.
     pub(crate) const fn statements(&self) -> &Db::Statements {
         &self.statements
     }
 
-    /// The text that begins a transaction with these options; built once, because a worker uses it for every
-    /// message.
+    /// Returns the SQL that begins a transaction with these options. A worker builds it once and reuses it.
     #[must_use]
     pub fn begin_text(&self, options: &TransactionOptions) -> Arc<str> {
         Db::begin_text(&self.statements, options).into()
     }
 
-    /// How many bytes the database takes as one value.
+    /// Returns the largest value that the database can store, in bytes.
     pub(crate) fn max_payload(&self) -> u64 {
         self.target.max_payload
     }
@@ -85,14 +83,14 @@ impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
     }
 }
 
-/// A prepared connection of a worker, from checkout to release: the runtime's side of [`Tx`].
+/// A worker's connection from checkout to release.
 ///
-/// Only the runtime holds one, a handler sees the [`Tx`] inside. Dropping a session at any point closes its
-/// connection, and the server rolls back; [`Session::release`] is the only way back to the pool.
+/// Only the runtime holds a session, and a handler sees the [`Tx`] inside it. Dropping a session closes its connection,
+/// and the server rolls back. Only [`Session::release`] returns the connection to the pool.
 ///
 /// # Errors
 ///
-/// Every method fails with what the pool or the database answers. Drop the session then, or call
+/// Methods return the error from the pool or the database. After an error, either drop the session, or call
 /// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
     tx: WorkerTx<Db>,
@@ -103,7 +101,7 @@ pub struct Session<Db: InboxDatabase> {
     is_interrupted: bool,
 }
 
-/// From the pool and back to it.
+/// Checkout and release.
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
@@ -119,19 +117,19 @@ impl<Db: InboxDatabase> Session<Db> {
         })
     }
 
-    /// Removes what a handler left on the session, between two transactions, so that the next one begins sooner.
-    /// After an error the session must be dropped.
+    /// Cleans up after a handler between two transactions, so that the next one begins sooner. After an error the
+    /// session must be dropped.
     pub(crate) async fn clean_up(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         Db::clean_up(conn, statements, state).await
     }
 
-    /// Whether a handler changed what cannot be set back, so that the session must be dropped.
+    /// Returns `true` if a handler made a change that cannot be undone, so that the session must be dropped.
     pub(crate) fn is_spent(&self) -> bool {
         Db::is_spent(&self.state)
     }
 
-    /// Resets the connection and returns it to the pool; whatever goes wrong closes it.
+    /// Resets the connection and returns it to the pool. Closes it if the reset fails.
     pub async fn release(mut self) {
         let (conn, statements, state) = self.parts();
         if Db::reset(conn, statements, state).await.is_ok() {
@@ -139,12 +137,12 @@ impl<Db: InboxDatabase> Session<Db> {
         }
     }
 
-    /// Ends a statement that still runs on the server, and closes the connection. Dropping does the same in the
-    /// background, for which a process that exits does not wait.
+    /// Closes the connection and cancels its running statement. Dropping the session cancels in a background task,
+    /// which an exiting process does not wait for.
     pub(crate) async fn close(mut self) {
         if let Some(interruption) = Db::interrupt(&self.state) {
             self.is_interrupted = true;
-            // First, because a pooler may have no room for another connection.
+            // Close first, because a pooler may have no room for another connection.
             drop(self);
             interruption.await;
         }
@@ -158,16 +156,16 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 }
 
-/// The transaction of handlers.
+/// The handlers' transaction.
 impl<Db: InboxDatabase> Session<Db> {
-    /// Begins a transaction and makes its claims as the first thing in it. Answers in their order.
+    /// Begins a transaction with the insert of the claims. Returns the outcomes in the order of the claims.
     pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<ClaimOutcome>> {
         self.forget_transaction();
         let (conn, statements, state) = self.parts();
         Db::claim(conn, statements, state, claims).await
     }
 
-    /// What exists under keys that could not be claimed, in their order.
+    /// Reads the existing claims under keys that could not be claimed, in order.
     pub(crate) async fn existing(
         &mut self,
         keys: &[ClaimKey<'_>],
@@ -176,12 +174,12 @@ impl<Db: InboxDatabase> Session<Db> {
         Db::existing(conn, statements, state, keys).await
     }
 
-    /// The answer that is remembered with a claim; an error if there is no such claim.
+    /// Returns the response saved with a claim. Fails if the claim does not exist.
     pub(crate) async fn response(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
         response::load::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
-    /// Ends a transaction that won no claim: reads what exists under its keys, rolls back, and claims `next`.
+    /// Ends a transaction that won no claim. Reads the existing claims, rolls back, and claims `next`.
     pub async fn skip(
         &mut self,
         keys: &[ClaimKey<'_>],
@@ -192,23 +190,23 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok((existing, self.claim_next(next, claimed).await))
     }
 
-    /// The transaction as the handler gets it.
+    /// Returns the transaction to pass to the handler.
     pub const fn tx(&mut self) -> &mut Tx<Db> {
         self.tx.for_handler()
     }
 
-    /// Names the message in hand, whose ids go with what its handler publishes, and the headers with its trace.
+    /// Sets the message being handled. Published messages inherit its ids and the trace context in the headers.
     pub(crate) fn set_cause(&mut self, message: Option<(&MessageId, &Envelope, &Headers)>) {
         self.tx.set_cause(message);
     }
 
-    /// Whether the open transaction may have written to the outbox.
+    /// Returns `true` if the open transaction may have written to the outbox.
     pub(crate) const fn has_published(&self) -> bool {
         self.tx.has_published()
     }
 
-    /// Begins the work on the next message of several, so that it can be rolled back alone. Fails if the previous
-    /// message left the transaction unusable.
+    /// Sets a savepoint, so that the next message of a group can be rolled back alone. Fails if the previous message
+    /// left the transaction unusable.
     pub async fn savepoint(&mut self) -> sqlx::Result<()> {
         self.tx.forget_error();
         check_depth::<Db>(self.tx.conn())?;
@@ -216,17 +214,17 @@ impl<Db: InboxDatabase> Session<Db> {
         commit::savepoint::<Db>(self.tx.conn(), has_previous).await
     }
 
-    /// Undoes the work since the last [`savepoint`](Self::savepoint), and withdraws the claim of its message.
+    /// Rolls back to the last [`savepoint`](Self::savepoint), and deletes the claim of its message.
     pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         check_depth::<Db>(conn)?;
         Db::roll_back_message(conn, statements, state, key).await
     }
 
-    /// Proves that the transaction still holds its claims, commits it, and only then claims `next`: in one round trip
-    /// where the database allows. Dropping this future leaves the outcome unknown, like losing the connection.
+    /// Proves that the transaction still holds its claims, commits it, and then claims `next`. This takes one round
+    /// trip if the database allows it. Dropping this future leaves the commit in doubt.
     ///
-    /// After anything but [`CommitOutcome::Committed`] and [`CommitOutcome::Refused`] the session must be dropped.
+    /// Unless the outcome is [`CommitOutcome::Committed`] or [`CommitOutcome::Refused`], the session must be dropped.
     pub async fn fence_and_commit(
         &mut self,
         done: &CommitRequest<'_>,
@@ -238,13 +236,13 @@ impl<Db: InboxDatabase> Session<Db> {
         (outcome, self.claim_next(next, claimed).await)
     }
 
-    /// Like [`claim`](Self::claim), for a transaction that nobody can commit.
+    /// Like [`claim`](Self::claim), but the transaction cannot be committed.
     pub(crate) async fn begin_dry_run(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
         self.claim(claims).await?;
         Db::forbid_commit(self.tx.conn()).await
     }
 
-    /// Finds out whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
+    /// Checks whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
     pub(crate) async fn fence_dry_run(
         &mut self,
         done: &CommitRequest<'_>,
@@ -253,25 +251,25 @@ impl<Db: InboxDatabase> Session<Db> {
         Db::fence_dry_run(conn, statements, state, done).await
     }
 
-    /// Whether a [`fence_and_commit`](Self::fence_and_commit) that was given up may have sent COMMIT.
+    /// Returns `true` if a canceled [`fence_and_commit`](Self::fence_and_commit) may have sent COMMIT.
     pub(crate) fn may_have_committed(&self) -> bool {
         Db::may_have_committed(&self.state)
     }
 
-    /// Waits until all commits of this session are durable. After an error nobody knows which are, whatever another
-    /// session would say.
+    /// Waits until all commits of this session are durable. After an error their durability is unknown, even if another
+    /// session can see them.
     pub async fn flush(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         Db::flush(conn, statements, state).await
     }
 
-    /// Rolls back whatever is open.
+    /// Rolls back any open transaction.
     pub async fn roll_back(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         Db::roll_back(conn, statements, state).await
     }
 
-    /// Claims `next`, unless the database did so together with the end of the last transaction.
+    /// Claims `next`, unless the database already did so in the round trip that ended the last transaction.
     async fn claim_next(&mut self, next: Option<&Claims<'_>>, claimed: NextClaimed) -> NextClaimed {
         self.forget_transaction();
         match claimed {
@@ -288,25 +286,25 @@ impl<Db: InboxDatabase> Session<Db> {
 
 /// Bookkeeping around a failure.
 impl<Db: InboxDatabase> Session<Db> {
-    /// What kind of database error made a handler fail, if one did: found in the source chain of what it returned,
-    /// or remembered by [`Tx`] from its last statement. A handler that panicked has returned nothing.
+    /// Classifies the database error that made a handler fail, if any. Searches the returned error's source chain, and
+    /// then the last statement error in [`Tx`]. `returned` is `None` if the handler panicked.
     pub(crate) fn error_class(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
         let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
         if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
             return Some(Db::classify(error));
         }
         let (class, text) = self.tx.last_error()?;
-        // Handlers expect a violated constraint and go on. It is the cause only if their error quotes it.
+        // A handler may catch a constraint violation and continue, so it is the cause only if the error quotes it.
         let is_quoted = || errors().any(|error| error.to_string().contains(text));
         (*class != ErrorClass::Statement || is_quoted()).then_some(*class)
     }
 
-    /// The text of the error that the last statement through [`Tx`] answered, if it failed.
+    /// Returns the error text of the last statement through [`Tx`], if it failed.
     pub(crate) fn last_statement_error(&self) -> Option<&str> {
         self.tx.last_error().map(|(_, text)| text.as_str())
     }
 
-    /// Whether a claim is committed, and whether by the transaction with this `mark`. No transaction may be open.
+    /// Checks whether a claim was committed, and by the transaction with this `mark`. No transaction may be open.
     pub async fn find_claim(
         &mut self,
         key: ClaimKey<'_>,
@@ -328,15 +326,15 @@ impl<Db: InboxDatabase> Session<Db> {
         Db::begin(conn, statements, state, begin).await
     }
 
-    /// Commits a transaction in which no handler ran. Dropping this future leaves the outcome unknown; so does an
-    /// error, unless `Storage::is_known_rollback`.
+    /// Commits a transaction in which no handler ran. The commit is in doubt if this future is dropped, or if it
+    /// returns an error that `Storage::is_known_rollback` does not recognize.
     pub async fn commit(&mut self) -> sqlx::Result<()> {
         let (conn, statements, state) = self.parts();
         check_depth::<Db>(conn)?;
         Db::commit(conn, statements, state).await
     }
 
-    /// Deletes the claim that the open transaction made; fails if it stays.
+    /// Deletes the claim that the open transaction made. Fails if no row was deleted.
     pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         claim::withdraw::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
@@ -346,8 +344,8 @@ impl<Db: InboxDatabase> Session<Db> {
         claim::delete::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
-    /// Counts a failure in the open transaction, and returns how many attempts are spent. With `ends_start` it
-    /// takes the place of a counted start.
+    /// Counts a failure in the open transaction, and returns the number of attempts used. With `ends_start`, the
+    /// failure replaces a recorded start.
     pub async fn record_failure(
         &mut self,
         key: ClaimKey<'_>,
@@ -360,15 +358,15 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(counted.all())
     }
 
-    /// The time since the first counted failure of a message, read in the open transaction.
+    /// Returns the time since a message's first counted failure, in the open transaction.
     pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
         attempts::failing_for::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
-    /// Counts the start of an attempt in a transaction of its own, and returns the new counts.
+    /// Records the start of an attempt in its own transaction, and returns the new counts.
     ///
-    /// With `below`, counts nothing and returns `None` for a message that must run exclusively: one that has an
-    /// unfinished start already, or would reach that number.
+    /// If `below` is set and the message must run exclusively, records nothing and returns `None`. That is the case if
+    /// it already has an unfinished start, or if this attempt would reach `below`.
     pub(crate) async fn record_start(
         &mut self,
         begin: &Arc<str>,
@@ -386,7 +384,7 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(Some(counted))
     }
 
-    /// Notes in a transaction of its own that a counted start has ended. Of a processed message all is forgotten.
+    /// Records in its own transaction that a start has finished. Deletes all counts if the message was processed.
     pub(crate) async fn forget_start(
         &mut self,
         begin: &Arc<str>,
@@ -415,7 +413,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
 /// Messages that wait in the database.
 impl<Db: InboxDatabase> Session<Db> {
-    /// Their table, in the open transaction.
+    /// Returns the messages table, in the open transaction.
     pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
         StoredRows::new(self.tx.conn(), &self.config.statements)
     }
@@ -430,12 +428,12 @@ impl<Db: InboxDatabase> Session<Db> {
         ConsumerRows::new(self.tx.conn(), &self.config.statements)
     }
 
-    /// The outbox, in the open transaction.
+    /// Returns the outbox table, in the open transaction.
     pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
         OutboxRows::new(self.tx.conn(), &self.config.statements)
     }
 
-    /// Begins a transaction that has the [lock](OutboxRows::lock) of the outbox.
+    /// Begins a transaction that holds the outbox [lock](OutboxRows::lock).
     pub(crate) async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
         self.begin(&begin.text).await?;
         if !begin.locks {
@@ -444,12 +442,12 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(())
     }
 
-    /// The steps of a message, in the open transaction.
+    /// Returns the steps of a message, in the open transaction.
     pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
         StepRows::new(self.tx.conn(), &self.config.statements, key)
     }
 
-    /// Leases the messages that have been due longest, in a transaction of its own.
+    /// Leases the messages that have been due longest, in its own transaction.
     pub(crate) async fn lease(
         &mut self,
         terms: &LeaseTerms<'_>,

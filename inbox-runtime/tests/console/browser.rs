@@ -1,4 +1,4 @@
-//! Chromium, over WebDriver.
+//! A minimal WebDriver client for Chromium.
 
 use std::process::Stdio;
 
@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 pub(crate) struct Browser {
     client: Client,
     session: String,
-    /// Chromium is on its pipe, and ends with it.
+    /// Chromium is attached to the driver's pipe, and exits with it.
     _driver: Child,
     _profile: tempfile::TempDir,
 }
@@ -23,7 +23,7 @@ impl Browser {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
-        let mut driver = driver.expect("there is no chromedriver: `tests/run --all` installs it");
+        let mut driver = driver.expect("chromedriver was not found: `tests/run --all` installs it");
         let mut log = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = loop {
             let line = log.next_line().await.unwrap().expect("chromedriver ended");
@@ -36,7 +36,7 @@ impl Browser {
                         --disable-component-update --disable-sync --disable-dev-shm-usage --remote-debugging-pipe";
         let mut args = Vec::from_iter(switches.split(' ').map(str::to_owned));
         args.push(format!("--user-data-dir={}", profile.path().display()));
-        // It does not start as root otherwise.
+        // Chromium does not start as root without this flag.
         let is_root = std::os::unix::fs::MetadataExt::uid(&profile.path().metadata().unwrap()) == 0;
         args.extend(is_root.then(|| "--no-sandbox".to_owned()));
         let mut browser = Self {
@@ -45,7 +45,7 @@ impl Browser {
             _driver: driver,
             _profile: profile,
         };
-        // An alert that a message has opened must fail the next command.
+        // If a message manages to open an alert, the next command must fail.
         let wanted = json!({ "goog:chromeOptions": { "args": args }, "unhandledPromptBehavior": "dismiss and notify" });
         let session = browser
             .must("", json!({ "capabilities": { "alwaysMatch": wanted } }))
@@ -58,12 +58,12 @@ impl Browser {
         self.must("/url", json!({ "url": url })).await;
     }
 
-    /// Clicks the first link or button that reads `text`, in a row that has `beside`.
-    pub(crate) async fn click(&self, text: &str, beside: &str) {
-        let row = if beside.is_empty() {
+    /// Clicks the first link or button that contains `text`, in a table row that contains `row_text`.
+    pub(crate) async fn click(&self, text: &str, row_text: &str) {
+        let row = if row_text.is_empty() {
             String::new()
         } else {
-            format!("//tr[contains(., '{beside}')]")
+            format!("//tr[contains(., '{row_text}')]")
         };
         let path = format!("{row}//*[self::a or self::button][contains(., '{text}')]");
         self.on(&path, "click", json!({})).await;
@@ -79,9 +79,9 @@ impl Browser {
         .await;
     }
 
-    /// Waits until the page reads `text`.
+    /// Waits until the page contains `text`.
     pub(crate) async fn sees(&self, text: &str) {
-        eventually(&format!("the page reads {text:?}"), || async {
+        eventually(&format!("the page contains {text:?}"), || async {
             let read = self
                 .ask(
                     "/execute/sync",
@@ -101,7 +101,7 @@ impl Browser {
         .await
     }
 
-    /// A command of Chromium's own protocol.
+    /// Sends a Chrome DevTools Protocol command.
     pub(crate) async fn devtools(&self, command: &str, params: Value) -> Value {
         self.must(
             "/goog/cdp/execute",
@@ -110,7 +110,7 @@ impl Browser {
         .await
     }
 
-    /// Tries again if the page was renewed in between.
+    /// Performs an action on an element, and retries if the page reloads in between.
     async fn on(&self, path: &str, act: &str, body: Value) {
         eventually(&format!("{act} on {path}"), || async {
             let found = self
@@ -140,7 +140,7 @@ impl Browser {
         let answer = serde_json::from_slice::<Value>(&response.body).unwrap()["value"].take();
         assert_ne!(
             answer["error"], "unexpected alert open",
-            "a message has run in the browser"
+            "a script from a message ran in the browser"
         );
         answer
     }

@@ -1,4 +1,4 @@
-//! The program `inbox`, run as a script runs it.
+//! Runs the `inbox` CLI as a script would.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn command(url: &str, arguments: &str) -> Command {
     command
 }
 
-/// All that it prints, which must steer no terminal; its exit status must be `status`.
+/// Runs the CLI and returns its output. Asserts the exit status, and that the output has no control sequences.
 async fn inbox(url: &str, arguments: &str, status: i32) -> String {
     let output = command(url, arguments).output().await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -79,14 +79,14 @@ on_each_database! {
             assert!(asked(url, &arguments, 0).await.to_string().contains("\u{9b}\u{202e}<img"));
         }
         let waiting = asked(url, "waiting list", 0).await;
-        assert_eq!(waiting["waiting"][0]["failure"], "the bank is away");
+        assert_eq!(waiting["waiting"][0]["failure"], "the bank is down");
         assert_eq!(asked(url, "blocked list", 0).await["blocked"][1]["waiting"], 1);
         assert_eq!(asked(url, "outbox list", 0).await["outbox"][0]["state"], "dead");
 
         assert_eq!(asked(url, "outbox redirect receipts letters --yes", 0).await["changed"], 1);
         scene.until(1, "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'").await;
 
-        scene.world.mend();
+        scene.world.fix();
         let question = inbox(url, "dead-letters discard --all --consumer billing", 1).await;
         assert!(question.contains("2 dead letters") && question.contains("--yes"), "{question}");
         inbox(url, &format!("dead-letters discard {hostile} --yes"), 0).await;
@@ -150,7 +150,7 @@ on_each_database! {
         let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
         let running = Running::start(keeper.build().await.unwrap());
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 0);
-        // Its predecessor's messages do not count.
+        // Messages that the previous inbox handled do not count.
         let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
         eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
         assert_eq!(asked(url, "consumers pause billing", 0).await["changed"], 1);

@@ -1,4 +1,4 @@
-//! The page, nested into an application and used in a real browser.
+//! Tests the dashboard, nested in an application, with a real browser.
 
 use base64::Engine as _;
 use inbox_guarantees::http::Client;
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use crate::browser::Browser;
 use crate::scene::Scene;
 
-/// Returns the page's address.
+/// Serves the dashboard and returns its URL.
 async fn serve(pool: &PgPool) -> String {
     let page = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await.unwrap());
     let page = page.allow_changes(|request| {
@@ -30,7 +30,8 @@ async fn serve(pool: &PgPool) -> String {
     url
 }
 
-/// No view is wider than its screen or has an element from a message. With `INBOX_SCREENSHOTS=FOLDER` each is saved there.
+/// Asserts that no view is wider than the screen or renders HTML from a message. Set `INBOX_SCREENSHOTS=FOLDER` to save
+/// a screenshot of each.
 async fn look_at_every_view(browser: &Browser, url: &str, hostile: i64) {
     let letter = format!("dead-letters&id={hostile}");
     for view in ["overview", "dead-letters", &letter, "waiting", "outbox"] {
@@ -163,18 +164,18 @@ mod slow {
         browser.click("#", "bad-1").await;
         browser.sees("the account acc-1 is closed").await;
         browser.sees("\"amount\": 100").await;
-        scene.world.mend();
+        scene.world.fix();
         browser.click("Replay", "").await;
         browser.sees("replayed and processed").await;
         scene.sandbox.assert_stored_once("bad-1").await;
 
-        // It keeps itself up to date.
+        // The page refreshes automatically.
         browser.click("Overview", "").await;
         browser.sees("replay dead letter").await;
         scene.broker.publish_copies("orders", order("ok-1"), 76);
         browser.sees("\t77\t").await;
 
-        // The rest without scripts.
+        // The remaining actions must work without JavaScript.
         browser
             .devtools(
                 "Emulation.setScriptExecutionDisabled",
@@ -198,7 +199,7 @@ mod slow {
         browser.click("Retry", "receipts").await;
         scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
 
-        // What comes between the question and the answer is left alone (W40).
+        // A dead letter that appears between the prompt and the confirmation is not discarded.
         browser.click("Dead letters", "").await;
         browser.click("Discard all", "").await;
         browser
@@ -217,7 +218,6 @@ mod slow {
         scene.running.stop().await;
     }
 
-    /// W40
     #[tokio::test(flavor = "multi_thread")]
     async fn of_200_000_dead_letters_a_page_reads_and_counts_only_some() {
         let sandbox = Postgres::fresh(2).await;

@@ -1,6 +1,6 @@
 //! The CLI and the dashboard, as an operator uses them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error must fail the test.
 
 mod browser;
 mod cli;

@@ -1,4 +1,4 @@
-//! A service on a bad night: dead letters, a partner that is away, a stopped aggregate, a message that cannot be sent.
+//! A service during an incident: dead letters, an unavailable dependency, blocked ordering keys and an unsent message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -11,15 +11,15 @@ use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, State, Tx};
 
-/// Would clear a terminal, turn the text round, and run in a browser.
+/// Unescaped, this text would clear a terminal, reverse the text direction and run a script in a browser.
 pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(1)>";
 
-/// Everything fails until it is mended. It is also the relay's publisher.
+/// The outside world, which fails until it is fixed. It is also the relay's publisher.
 #[derive(Clone, Default)]
 pub(crate) struct World(Arc<AtomicBool>);
 
 impl World {
-    pub(crate) fn mend(&self) {
+    pub(crate) fn fix(&self) {
         self.0.store(true, SeqCst);
     }
 }
@@ -37,7 +37,7 @@ impl Publisher for World {
     }
 }
 
-/// The id says what becomes of a message.
+/// The prefix of the message id selects the outcome.
 pub(crate) async fn book<Db: TestDatabase>(
     order: OrderPlaced,
     tx: &mut Tx<Db>,
@@ -59,7 +59,7 @@ pub(crate) async fn book<Db: TestDatabase>(
         Some("slow") => {
             return Err(HandlerError::retry_after(
                 Duration::from_hours(1),
-                "the bank is away",
+                "the bank is down",
             ));
         }
         Some("loud") => drop(tx.publish("receipts", &order).key(&order.account).await?),
@@ -98,13 +98,13 @@ pub(crate) struct Scene<Db: Served> {
 }
 
 impl<Db: Served> Scene<Db> {
-    /// Two orders are booked, and one of them came twice. Four messages are dead letters, of which two stop an
-    /// aggregate each. One waits for its retry, and one is set aside in the outbox.
+    /// Sets up two booked orders, one of them delivered twice, and four dead letters, two of which block an ordering
+    /// key. One message is waiting for a retry, and one outbox message is dead.
     pub(crate) async fn new() -> Self {
         let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
         let [charge, invoice] = Db::handlers();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            // Without delays of its own, so that what waits does so in the database.
+            // This source cannot delay messages, so retries are parked in the database.
             .source(
                 "orders",
                 broker
@@ -165,7 +165,7 @@ impl<Db: Served> Scene<Db> {
         scene
     }
 
-    /// Waits until there are so many rows in what follows FROM.
+    /// Waits until there are `count` rows. `rows` is the SQL that follows FROM.
     pub(crate) async fn until(&self, count: i64, rows: &str) {
         let select = format!("SELECT count(*) FROM {rows}");
         eventually(&format!("{count} in {rows}"), || async {
@@ -174,7 +174,7 @@ impl<Db: Served> Scene<Db> {
         .await;
     }
 
-    /// The id of the one row in what follows FROM.
+    /// Returns the id of a single row. `row` is the SQL that follows FROM.
     pub(crate) async fn id(&self, row: &str) -> i64 {
         Db::number(&self.sandbox.pool, &format!("SELECT id FROM {row}")).await
     }

@@ -1,4 +1,4 @@
-//! A dead letter as it is read back.
+//! Dead letters as they are read from the database.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -6,68 +6,90 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use inbox_core::{Envelope, InvalidDocument};
 
-/// A dead letter as it is kept, without its payload and headers.
+/// A dead letter without its payload and headers.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{DeadLetterEntry, Page};
+/// # fn example(page: Page<DeadLetterEntry>) {
+/// for entry in page.entries {
+///     println!("#{} ({}): {}", entry.id, entry.reason, entry.failure);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetterEntry {
-    /// Its number. Later entries have higher ones.
+    /// The id of the dead letter. Later entries have higher ids.
     pub id: i64,
     /// The source that delivered the message.
     pub source: String,
-    /// The consumer that gave it up; `None` when no consumer takes it.
+    /// The consumer that dead-lettered the message, or `None` if no consumer handles it.
     pub consumer: Option<String>,
-    /// The message's id, with U+0000 escaped and cut where it is longer than a valid one.
+    /// The message id. In an invalid id, U+0000 is escaped and anything beyond 4,000 bytes is truncated.
     pub message_id: Option<String>,
     /// The message's type.
     pub message_type: Option<String>,
-    /// The handler's name at that time.
+    /// The name that the handler had when the message failed.
     pub handler: Option<String>,
-    /// Why: a word of [`DeadLetterReason`](crate::db::DeadLetterReason), or one of a newer version.
+    /// The [`DeadLetterReason`](crate::db::DeadLetterReason) as a string. A newer version may write other values.
     pub reason: String,
-    /// The text of the failure.
+    /// The error text.
     pub failure: String,
-    /// How many failures were counted.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// When it failed first, by the database's clock.
+    /// When the message first failed, by the database's clock.
     pub first_failed_at: SystemTime,
-    /// When it failed last, by the database's clock.
+    /// When the message last failed, by the database's clock.
     pub last_failed_at: SystemTime,
-    /// When it was replayed last; `None` while it is open, also when it failed again after a replay.
+    /// When the entry was last replayed. This is `None` while it is open, even if it failed again after a replay.
     pub replayed_at: Option<SystemTime>,
-    /// Who replayed it last.
+    /// The operator who last replayed the entry.
     pub replayed_by: Option<String>,
-    /// How often it was replayed.
+    /// The number of replays.
     pub replays: u32,
-    /// The size of its payload in bytes.
+    /// The size of the payload in bytes.
     pub payload_bytes: u64,
 }
 
 impl DeadLetterEntry {
-    /// Whether nobody has replayed it, or it failed again after that.
+    /// Returns `true` if the entry has not been replayed, or failed again after a replay.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         self.replayed_at.is_none()
     }
 }
 
-/// A dead letter as it is kept, with everything of its message. `Debug` shows the entry alone.
+/// A dead letter with its payload and headers, which the `Debug` output omits.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{InvalidDocument, StoredDeadLetter};
+/// # fn example(letter: StoredDeadLetter) -> Result<(), InvalidDocument> {
+/// let envelope = letter.envelope()?;
+/// println!("{} bytes failed with: {}", envelope.payload.len(), letter.entry.failure);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredDeadLetter {
-    /// What is known of it.
+    /// The dead letter's metadata.
     pub entry: DeadLetterEntry,
     /// The payload, byte for byte.
     pub payload: Bytes,
-    /// Headers and properties as they are stored: [`Envelope::to_document`].
+    /// The headers and properties, in the format of [`Envelope::to_document`].
     pub document: String,
 }
 
 impl StoredDeadLetter {
-    /// The message as it was delivered.
+    /// Returns the message as it was delivered.
     ///
     /// # Errors
     ///
-    /// When something other than this framework has changed the stored headers.
+    /// Returns an error if the stored headers cannot be parsed, because something other than this library changed them.
     pub fn envelope(&self) -> Result<Envelope, InvalidDocument> {
         Envelope::from_document(&self.document, self.payload.clone())
     }

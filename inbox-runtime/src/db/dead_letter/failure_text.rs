@@ -2,39 +2,41 @@
 
 use std::fmt;
 
-/// A failure's text in a form that every database can store: U+0000 is written as `\0`, and what is longer
-/// than [`FailureText::MAX_BYTES`] is cut on a character border and marked as cut.
+/// Error text in a form that every database can store.
+///
+/// U+0000 is escaped as `\0`. Text longer than [`FailureText::MAX_BYTES`] is truncated at a character boundary, and
+/// gets a suffix that says so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FailureText(String);
 
 impl FailureText {
-    /// The longest text kept, in bytes, without the mark.
+    /// The maximum length in bytes, not counting the truncation suffix.
     pub const MAX_BYTES: usize = 4000;
 
-    /// Whether a text is storable as it is.
+    /// Returns `true` if the text needs no escaping or truncation.
     pub(crate) fn takes(text: &str) -> bool {
         text.len() <= Self::MAX_BYTES && !text.contains('\0')
     }
 
-    /// Makes `text` storable.
+    /// Escapes and truncates `text`.
     #[must_use]
     pub fn new(text: impl fmt::Display) -> Self {
         let mut text = text.to_string().replace('\0', "\\0");
         if text.len() > Self::MAX_BYTES {
             let full = text.len();
             text.truncate(text.floor_char_boundary(Self::MAX_BYTES));
-            text.push_str(&format!("... [cut, {full} bytes in all]"));
+            text.push_str(&format!("... [truncated, {full} bytes total]"));
         }
         Self(text)
     }
 
-    /// An error with everything in its `source()` chain.
+    /// Formats an error with its whole `source()` chain.
     #[must_use]
     pub fn of_error(error: &(dyn std::error::Error + 'static)) -> Self {
         Self::new(inbox_core::__private::with_causes(error))
     }
 
-    /// The text.
+    /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

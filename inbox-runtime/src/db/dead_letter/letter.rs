@@ -1,4 +1,4 @@
-//! A dead letter as it is written.
+//! Dead letters as they are written to the database.
 
 use inbox_core::{Envelope, PayloadHash};
 use sha2::{Digest as _, Sha256};
@@ -6,40 +6,40 @@ use sha2::{Digest as _, Sha256};
 use super::failure_text::FailureText;
 use super::reason::DeadLetterReason;
 
-/// What happens to the entry that a dead letter already has.
+/// How to update the entry if a message is already a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingEntry {
-    /// The message failed again: the entry is open again, with the latest failure.
+    /// The message failed again, so the entry is reopened with the latest failure.
     Reopen,
-    /// The message came again and was not tried: an open entry stays as it is. One that was replayed is open again,
-    /// because the copy that it was replayed as goes now.
+    /// The message was redelivered and not tried, so an open entry stays unchanged. A replayed entry is reopened,
+    /// because its replayed copy is now being removed.
     Leave,
 }
 
-/// A message that was given up, as it is written to the table of dead letters.
+/// A message to write to the dead letters table.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct DeadLetter<'a> {
     /// The source that delivered it.
     pub source: &'a str,
-    /// The consumer that gave it up; `None` when no consumer takes it.
+    /// The consumer that dead-lettered it, or `None` if no consumer handles it.
     pub consumer: Option<&'a str>,
-    /// The handler's name, for people.
+    /// The handler's name, for display only.
     pub handler: Option<&'a str>,
-    /// The id; with the reason [`InvalidId`](DeadLetterReason::InvalidId), what was found in its place.
+    /// The message id, or the invalid value if the reason is [`InvalidId`](DeadLetterReason::InvalidId).
     pub id: Option<&'a str>,
-    /// The message, whose payload and headers are kept as they are.
+    /// The message. Its payload and headers are stored unchanged.
     pub envelope: &'a Envelope,
-    /// Why.
+    /// The reason for dead-lettering it.
     pub reason: DeadLetterReason,
-    /// The text of the failure.
+    /// The error text.
     pub text: &'a FailureText,
-    /// How many failures were counted.
+    /// The number of failed attempts.
     pub attempts: u32,
 }
 
 impl<'a> DeadLetter<'a> {
-    /// A dead letter without consumer, handler, id and attempts.
+    /// Creates a dead letter with no consumer, handler, id or attempts.
     #[must_use]
     pub const fn new(
         source: &'a str,
@@ -59,11 +59,10 @@ impl<'a> DeadLetter<'a> {
         }
     }
 
-    /// The key under which a second copy of the same entry reopens it instead of adding one: source, consumer,
-    /// payload, and the id.
+    /// Hashes the source, consumer, id and payload, so that a second copy reopens the entry instead of adding one.
     ///
-    /// Without a usable id nothing tells a copy from another message that looks the same, so every call makes a new
-    /// key: an entry too many is better than a message lost.
+    /// Without a valid id, a copy cannot be told from another message with the same content. Every call then returns a
+    /// new key, because a duplicate entry is better than a lost message.
     pub(crate) fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
         let payload = PayloadHash::of(&self.envelope.payload);

@@ -1,4 +1,4 @@
-//! Messages that failed permanently: what is stored about them.
+//! The data that is stored about messages that failed permanently.
 
 mod entry;
 mod failure_text;

@@ -3,35 +3,44 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Why a message was given up.
+/// The reason why a message was dead-lettered.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::DeadLetterReason;
+///
+/// assert_eq!(DeadLetterReason::Rejected.as_str(), "rejected");
+/// assert_eq!("undecodable".parse::<DeadLetterReason>(), Ok(DeadLetterReason::Undecodable));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// It has no id, or one that cannot be used.
+    /// The message id is missing or invalid.
     InvalidId,
-    /// No handler takes its type.
+    /// No handler is registered for the message type.
     UnknownType,
-    /// Its payload cannot be decoded.
+    /// The payload cannot be decoded.
     Undecodable,
-    /// Its handler failed `max_attempts` times.
+    /// The handler failed `max_attempts` times.
     AttemptsExhausted,
-    /// Its handler rejected it.
+    /// The handler rejected the message.
     Rejected,
-    /// Its handler ended the runtime's transaction and made its claim durable: whether the effect is complete
-    /// is for a person to decide. The claim stays.
+    /// The handler committed the inbox's transaction itself. The claim is kept, and an operator must check whether the
+    /// handler's changes are complete.
     HandlerCommitted,
-    /// Another message under its id, with another payload, is an open dead letter of its consumer.
+    /// The consumer has an open dead letter with the same id and a different payload.
     Blocked,
-    /// Another message under its id, with another payload, was processed. Its claim stays.
+    /// A message with the same id and a different payload was already processed. Its claim is kept.
     Collision,
-    /// Its stored handler has `order_by`, and it has no such key. A replay runs it outside any order.
+    /// The stored handler has `order_by`, but the message has no ordering key. A replay runs it without ordering.
     NoOrderingKey,
-    /// What its handler's `not_before` names is no time. A replay runs it at once.
+    /// The value that the handler's `not_before` refers to is not a valid time. A replay runs the message immediately.
     InvalidTime,
 }
 
 impl DeadLetterReason {
-    /// Every reason.
+    /// All reasons.
     pub const ALL: &[Self] = &[
         Self::InvalidId,
         Self::UnknownType,
@@ -45,7 +54,7 @@ impl DeadLetterReason {
         Self::InvalidTime,
     ];
 
-    /// The word that is stored.
+    /// Returns the string that is stored in the `reason` column.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -62,8 +71,9 @@ impl DeadLetterReason {
         }
     }
 
-    /// Whether an entry with this reason keeps its claim. Later copies are then duplicates, and are not
-    /// blocked by the entry.
+    /// Returns `true` if an entry with this reason keeps its claim.
+    ///
+    /// Later copies of the message are then treated as duplicates, and the entry does not block them.
     #[must_use]
     pub const fn keeps_claim(self) -> bool {
         matches!(self, Self::HandlerCommitted | Self::Collision)
@@ -84,9 +94,9 @@ impl FromStr for DeadLetterReason {
     }
 }
 
-/// A word that is none of the reasons that this version knows.
+/// The error returned when parsing a string that is not a [`DeadLetterReason`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{word}` is no reason for a dead letter; the reasons are {}", Vec::from_iter(DeadLetterReason::ALL.iter().map(|reason| reason.as_str())).join(", "))]
+#[error("`{word}` is not a dead letter reason; expected one of: {}", Vec::from_iter(DeadLetterReason::ALL.iter().map(|reason| reason.as_str())).join(", "))]
 pub struct UnknownReason {
     word: String,
 }

@@ -1,4 +1,4 @@
-//! A session as the pool handed it out, and the clean-up that leads back there.
+//! Records a session's state at checkout, and restores it after a handler.
 
 use inbox_core::__private::Backend as _;
 use sqlx::{MySql, MySqlConnection};
@@ -7,7 +7,7 @@ use super::dialect::{Flavor, Statements, literal};
 use crate::db::dialect::list;
 use crate::db::driver::{Row, all_rows, garbled, run};
 
-/// The settings that are set back, in this order. The server has no RESET ALL.
+/// The settings to restore, in this order. The server has no RESET ALL.
 const SETTINGS: &[&str] = &[
     "sql_mode",
     "time_zone",
@@ -40,7 +40,7 @@ const SETTINGS: &[&str] = &[
     "updatable_views_with_limit",
 ];
 
-/// Those that MySQL lacks, or does not let everybody set.
+/// Settings that MySQL lacks, or that need a privilege there.
 const MARIADB_SETTINGS: &[&str] = &[
     "innodb_strict_mode",
     "max_statement_time",
@@ -55,7 +55,7 @@ const MARIADB_SETTINGS: &[&str] = &[
     "tmp_disk_table_size",
 ];
 
-/// Those that MariaDB lacks.
+/// Settings that MariaDB lacks.
 const MYSQL_SETTINGS: &[&str] = &[
     "block_encryption_mode",
     "cte_max_recursion_depth",
@@ -65,9 +65,9 @@ const MYSQL_SETTINGS: &[&str] = &[
 
 #[derive(Debug)]
 pub(super) struct Baseline {
-    /// Sets back what can be; selects the fingerprint, then the names of user variables.
+    /// The SQL that restores the settings, and then selects the fingerprint and the names of user variables.
     clean_up: String,
-    /// Sums up what cannot be set back.
+    /// A summary of the state that cannot be restored.
     fingerprint: Vec<String>,
     /// `innodb_lock_wait_timeout`.
     pub(super) lock_wait: String,
@@ -117,7 +117,7 @@ impl Baseline {
         })
     }
 
-    /// Cleans up, and runs `then` in the same round trip. Fails if something is left that cannot be set back.
+    /// Cleans up, and runs `then` in the same round trip. Fails if the session has state that cannot be restored.
     pub(super) async fn restore(
         &self,
         conn: &mut MySqlConnection,
@@ -133,12 +133,12 @@ impl Baseline {
             .ok_or_else(garbled)?;
         if column(fingerprint, 1)? != self.fingerprint {
             return Err(sqlx::Error::Protocol(
-                "a handler left its session with another database, role or binary logging, or with temporary tables, \
-                 an open HANDLER or an unread answer"
+                "a handler changed its session's database, role or binary logging, or left temporary tables, an open \
+                 HANDLER or an unread result"
                     .to_owned(),
             ));
         }
-        // Some handlers set one for every message, for an audit trigger, which must not cost a connection each time.
+        // Some handlers set a user variable for every message, for an audit trigger. That must not close the session.
         if !variables.is_empty() {
             let unset = list(&column(variables, 0)?, |name| {
                 format!("@{} = NULL", MySql::quoted(name))
@@ -149,7 +149,7 @@ impl Baseline {
     }
 }
 
-/// Selects rows of a name and a value.
+/// Returns the SQL that selects the fingerprint as rows of name and value.
 fn fingerprint(flavor: Flavor) -> String {
     let created = if flavor.is_mariadb {
         "Com_create_temporary_table"
@@ -167,7 +167,7 @@ fn column(rows: &[Row<MySql>], column: usize) -> sqlx::Result<Vec<String>> {
     rows.iter().map(|row| row.text(column)).collect()
 }
 
-/// A numeric setting refuses a value in quotes.
+/// Formats a setting's value. Numbers are not quoted, because numeric settings reject strings.
 fn as_sql(value: Option<String>) -> String {
     let Some(value) = value else {
         return "NULL".to_owned();

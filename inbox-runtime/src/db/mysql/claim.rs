@@ -1,4 +1,4 @@
-//! Claims on MariaDB and MySQL: one insert for each, because a duplicate fails the whole statement.
+//! Claims on MariaDB and MySQL. Each claim is its own insert, because a duplicate fails the whole statement.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::db::claim::{
 use crate::db::driver::{garbled, run};
 use crate::db::session::Sessions as _;
 
-/// How many seconds the look at a claim waits for the transaction that holds it.
+/// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
 
 impl Claiming for MySql {
@@ -29,9 +29,9 @@ impl Claiming for MySql {
         for claim in claims.claims {
             are_won.push(insert(conn, statements, claim, xid).await?);
         }
-        // The claim timeout is for the claims alone.
+        // The claim timeout applies only to the claims.
         set_lock_wait(conn, &state.baseline.lock_wait).await?;
-        // After all claims: an earlier snapshot would not show what one of them waited for.
+        // Read the history after all inserts. An earlier snapshot would miss a transaction that one of them waited for.
         let mut results = Vec::with_capacity(claims.claims.len());
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
             results.push(if is_won {
@@ -85,7 +85,7 @@ impl Claiming for MySql {
     }
 }
 
-/// Returns whether the claim is won.
+/// Returns `true` if the claim was won.
 async fn insert(
     conn: &mut MySqlConnection,
     statements: &Statements,

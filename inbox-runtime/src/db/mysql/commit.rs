@@ -1,4 +1,4 @@
-//! The fence on MariaDB and MySQL: the claims carry our transaction's number, and `XA END` accepts its name.
+//! The fence on MariaDB and MySQL checks that the claims carry the transaction's number, and that `XA END` accepts it.
 
 use sqlx::{MySql, MySqlConnection};
 
@@ -81,24 +81,24 @@ async fn fence(
         ("nonce", &xid.0.to_string()),
     ]);
     let rows = all_rows::<MySql>(conn, count).await;
-    // A query that the handler dropped half-way can leave its answer in place of ours.
+    // If the handler dropped a query halfway, its response can arrive in place of the fence's.
     let row = rows.map_err(fence_failed)?.pop();
     let count = row.and_then(|row| row.text(0).ok()?.strip_prefix("fenced ")?.parse().ok());
     let count: usize = count.ok_or(CommitOutcome::Garbled)?;
-    // Only after an answer: until then the rollback of a dropped savepoint may be under way.
+    // Check this only after a response. Until then, the rollback of a dropped savepoint may be in flight.
     if let Some(depth) = uneven_depth::<MySql>(conn) {
         return Err(CommitOutcome::Uneven(depth));
     }
     if count == keys.len() {
         return Ok(());
     }
-    // XA END tells a transaction that the server rolled back from one whose claims were deleted.
+    // XA END distinguishes a transaction that the server rolled back from one whose claims were deleted.
     let ended = run::<MySql>(conn, format!("XA END {xid}")).await;
     Err(ended.map_or_else(fence_failed, |()| CommitOutcome::Gone))
 }
 
 async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -> CommitOutcome {
-    // No time limit may cut a COMMIT short. MySQL has none that could.
+    // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
     let no_limit = if statements.flavor.is_mariadb {
         "SET SESSION max_statement_time = 0"
     } else {
@@ -109,7 +109,7 @@ async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -
     match (results.completed, results.error) {
         (3, None) => CommitOutcome::Committed,
         (_, None) => CommitOutcome::Garbled,
-        // Without a word from the server, it may have run the whole text.
+        // Without a response from the server, all three statements may have run.
         (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
         (0, Some(error)) => CommitOutcome::Failed(error),
         (1, Some(error)) => fence_failed(error),

@@ -1,4 +1,4 @@
-//! The spelling of MariaDB and MySQL, and which of the two a server is.
+//! The SQL dialect of MariaDB and MySQL, and detection of the server's product and version.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +20,7 @@ templates! {
     }
 }
 
-/// The tables and the server.
+/// The table names, statements and server flavor that were resolved at startup.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(super) tables: TableNames,
@@ -78,14 +78,14 @@ pub(super) struct Flavor {
     version: (u32, u32),
     /// Whether the account may run [`user_variables`](Self::user_variables).
     pub(super) has_user_variables: bool,
-    /// Whether it can refuse a write to a row that changed after the snapshot.
+    /// Whether the server can reject a write to a row that changed after the snapshot.
     pub(super) has_snapshot_isolation: bool,
 }
 
 impl Flavor {
     pub(super) fn of_version(text: &str) -> Self {
         let is_mariadb = text.contains("MariaDB");
-        // What a server behind some proxies says before its own version.
+        // Behind some proxies, MariaDB's version has this prefix.
         let text = text
             .strip_prefix("5.5.5-")
             .filter(|_| is_mariadb)
@@ -105,7 +105,8 @@ impl Flavor {
         self.version >= if self.is_mariadb { (10, 6) } else { (8, 0) }
     }
 
-    /// The table of sessions. MySQL 9 fails to show the older one while any statement has bytes that are no UTF-8.
+    /// Returns the table that lists sessions. On MySQL 9, reading the older table fails while any running statement
+    /// contains invalid UTF-8.
     pub(super) fn process_list(self) -> &'static str {
         if self.is_mariadb || self.version <= (8, 0) {
             "information_schema.PROCESSLIST"
@@ -124,7 +125,7 @@ impl Flavor {
         }
     }
 
-    /// How the names of the settings `.._isolation` and `.._read_only` begin.
+    /// Returns the prefix of the settings `.._isolation` and `.._read_only`.
     pub(super) fn transaction_prefix(self) -> &'static str {
         if self.is_mariadb && self.version < (11, 1) {
             "tx"
@@ -141,23 +142,23 @@ impl fmt::Display for Flavor {
     }
 }
 
-/// Bytes as a literal.
+/// Formats bytes as a hex literal.
 pub(super) fn binary(bytes: impl AsRef<[u8]>) -> String {
     format!("X'{}'", Hex(bytes.as_ref()))
 }
 
-/// The value of a setting as a literal.
+/// Formats a setting's value as a string literal.
 pub(super) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// Whole seconds, at least one: the server knows no fractions, and zero means something else.
+/// Rounds up to whole seconds, and to at least one. The server takes no fractions, and zero has a special meaning.
 pub(super) fn seconds(duration: Duration) -> u64 {
     let whole = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
     whole.clamp(1, 1_073_741_824)
 }
 
-/// The name of a lock for work on a table; hashed, because it can have only 64 characters.
+/// Returns the name of a lock for work on a table. It is hashed, because lock names are limited to 64 characters.
 pub(super) fn lock_name(work: &str, table: &str) -> String {
     format!("inbox_{work}_{}", Hex(&Sha256::digest(table)[..16]))
 }

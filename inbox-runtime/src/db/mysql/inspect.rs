@@ -1,4 +1,4 @@
-//! Checks the tables and settings of MariaDB and MySQL at start-up, as a session of the pool sees them.
+//! Checks the tables and settings of MariaDB and MySQL at startup, as a pooled session sees them.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::db::session::{Sessions as _, TransactionOptions};
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
 use crate::db::tables::TableNames;
 
-/// Below this a message may well be larger than what a dead letter can store.
+/// Below this `max_allowed_packet`, a message is likely to be too large to store as a dead letter.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;
 
 pub(super) async fn inspect(
@@ -31,7 +31,7 @@ pub(super) async fn inspect(
     let mut findings = match &database {
         Some(database) => check_tables::<MySql>(conn, tables, database).await?,
         None => vec![Finding::problem(
-            "the pool's connections have no database: name one in their address, or with `.schema(..)`",
+            "the pool's connections have no database: set one in the URL, or with `.schema(..)`",
         )],
     };
     check_server(&settings, flavor, options, &mut findings);
@@ -45,7 +45,7 @@ pub(super) async fn inspect(
         tables: names,
         flavor,
     };
-    // Otherwise it would fail for a reason that has been named already.
+    // Otherwise this check would fail for a reason that was already reported.
     if flavor.is_supported() && settings.is_on("autocommit") {
         findings.extend(check_transaction(conn, &statements, options).await?);
     }
@@ -59,7 +59,7 @@ pub(super) async fn inspect(
     })
 }
 
-/// The database that holds the tables: the one asked for, else the connection's own.
+/// Returns the database that holds the tables: the configured schema, or else the connection's database.
 pub(super) async fn resolve_database(
     conn: &mut MySqlConnection,
     tables: &Tables,
@@ -88,19 +88,19 @@ fn check_server(
 ) {
     if !flavor.is_supported() {
         findings.push(Finding::problem(format!(
-            "the server is {flavor}: MariaDB 10.6 or MySQL 8.0, or a later one, is needed"
+            "the server is {flavor}, but the inbox needs at least MariaDB 10.6 or MySQL 8.0"
         )));
     }
     if options.behind_pooler {
         findings.push(Finding::problem(
-            "on MariaDB and MySQL the inbox needs sessions of its own: remove `.behind_transaction_pooler()`, and \
+            "transaction poolers are not supported on MariaDB and MySQL: remove `.behind_transaction_pooler()`, and \
              connect directly",
         ));
     }
     for name in ["read_only", "super_read_only"] {
         if settings.is_on(name) {
             findings.push(Finding::problem(format!(
-                "{name} is on: the server is a replica; connect the pool to the primary, the claim is a write"
+                "{name} is on: the server is a replica, but the inbox must write; connect the pool to the primary"
             )));
         }
     }
@@ -120,7 +120,7 @@ fn check_server(
         }
         if settings.get("binlog_format") == Some("STATEMENT") {
             findings.push(Finding::problem(
-                "binlog_format = STATEMENT: the server refuses writes at the isolation level READ COMMITTED; set it \
+                "binlog_format = STATEMENT: the server rejects writes at the isolation level READ COMMITTED; set it \
                  to ROW or MIXED",
             ));
         }
@@ -128,8 +128,8 @@ fn check_server(
     let packet = settings.max_packet();
     if packet < SMALL_PACKET {
         findings.push(Finding::warning(format!(
-            "max_allowed_packet = {packet}: a message of about that size can be neither processed nor kept as a dead \
-             letter; set it above the largest message, for example to {SMALL_PACKET}"
+            "max_allowed_packet = {packet}: a message of about that size cannot be processed or dead-lettered; set it \
+             above the size of the largest message, for example to {SMALL_PACKET}"
         )));
     }
     for name in ["idle_transaction_timeout", "wait_timeout"] {
@@ -139,8 +139,8 @@ fn check_server(
             && limit < options.max_handler
         {
             findings.push(Finding::warning(format!(
-                "{name} = {} s is shorter than the longest handler timeout of {} s: a handler that waits for \
-                 something else than the database is cut off earlier",
+                "{name} = {} s is shorter than the longest handler timeout of {} s: the server will disconnect a \
+                 handler that waits that long between statements; raise the setting or lower the timeout",
                 limit.as_secs(),
                 options.max_handler.as_secs_f64()
             )));
@@ -148,24 +148,25 @@ fn check_server(
     }
 }
 
-/// These settings are not ours to change, because statements outside a worker's session depend on them too.
+/// The inbox cannot just override these settings, because statements outside a worker's session depend on them too.
 fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
     if !settings.is_on("autocommit") {
         findings.push(Finding::problem(
-            "autocommit is off on the pool's sessions: what is to be committed by itself would not be; leave it on",
+            "autocommit is off on the pool's sessions: statements outside a transaction would never be committed; \
+             turn it on",
         ));
     }
     if settings.is_on("sql_safe_updates") {
         findings.push(Finding::problem(
-            "sql_safe_updates is on on the pool's sessions: the server would refuse to take up what was parked or is \
-             to be replayed; leave it off",
+            "sql_safe_updates is on for the pool's sessions: the server would reject the updates of parked and \
+             replayed messages; turn it off",
         ));
     }
     let completion = settings.get("completion_type");
     if let Some(completion) = completion.filter(|kind| *kind != "NO_CHAIN") {
         findings.push(Finding::problem(format!(
-            "completion_type = {completion} on the pool's sessions: each COMMIT begins another transaction, or closes \
-             the connection; leave it at NO_CHAIN"
+            "completion_type = {completion} on the pool's sessions: each COMMIT begins another transaction or closes \
+             the connection; set it to NO_CHAIN"
         )));
     }
     for name in [
@@ -176,9 +177,8 @@ fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
         let characters = settings.get(name).unwrap_or_default();
         if characters != "utf8mb4" {
             findings.push(Finding::problem(format!(
-                "{name} = {characters} on the pool's sessions: a message whose text has other characters could be \
-                 neither parked nor kept as a dead letter; use utf8mb4, as the driver does when its address names no \
-                 charset"
+                "{name} = {characters} on the pool's sessions: a message with characters outside that set could not \
+                 be parked or dead-lettered; use utf8mb4, which is the default if the URL has no charset"
             )));
             break;
         }
@@ -186,13 +186,13 @@ fn check_sessions(settings: &Settings, findings: &mut Vec<Finding>) {
     let mode = settings.get("sql_mode").unwrap_or_default();
     if mode.split(',').any(|mode| mode == "EMPTY_STRING_IS_NULL") {
         findings.push(Finding::problem(
-            "sql_mode has EMPTY_STRING_IS_NULL on the pool's sessions: a message without a payload could be neither \
-             parked nor kept as a dead letter, and no failure be counted; take it out",
+            "sql_mode has EMPTY_STRING_IS_NULL on the pool's sessions: a message with an empty payload could not be \
+             parked or dead-lettered, and failures could not be counted; remove that mode",
         ));
     }
 }
 
-/// Rehearses what surrounds each message: many servers speak this protocol, and not all of them the same SQL.
+/// Tries an empty XA transaction, because many servers speak the MySQL protocol without supporting the same SQL.
 async fn check_transaction(
     conn: &mut MySqlConnection,
     statements: &Statements,
@@ -213,8 +213,8 @@ async fn check_transaction(
     };
     match dry_run.await {
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
-            "the server refuses the XA transaction that a handler runs in, or its settings ({refusal}); connect \
-             directly to MariaDB or MySQL, outside of a Galera cluster"
+            "the server rejected the XA transaction that handlers run in, or its settings ({refusal}); connect \
+             directly to a MariaDB or MySQL server that is not part of a Galera cluster"
         )))),
         other => other.map(|()| None),
     }

@@ -1,25 +1,25 @@
-//! Kills a session from another connection: the server goes on with the statement of a client that is gone.
+//! Kills a session from another connection, because the server keeps running a statement after its client disconnects.
 
 use sqlx::{ConnectOptions as _, Connection as _, MySql, MySqlPool};
 
 use crate::db::driver::{Query, run};
 use crate::db::session::INTERRUPT_TIMEOUT;
 
-/// How to find a session. Its id is not enough, because a restarted server gives it to somebody else.
+/// Identifies a session to kill. Its id is not enough, because a restarted server reuses ids.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
-    /// For its current options: the password may have changed since the session began.
+    /// Provides the current connect options, because the password may have changed since the session began.
     pub(super) pool: MySqlPool,
-    /// A lock that the session holds during our transactions.
+    /// A lock that the session holds during the inbox's transactions.
     pub(super) lock: String,
-    /// Its id and the client's address, in case a handler has released all locks.
+    /// The session's id and client address, in case a handler has released all locks.
     pub(super) client: (String, String),
-    /// The table in which to look for those.
+    /// The table in which to look up `client`.
     pub(super) process_list: &'static str,
 }
 
 impl Interrupt {
-    /// If this fails, the time limits of the session end it later.
+    /// Kills the session. If this fails, the session's timeouts end it later.
     pub(super) async fn run(self) {
         let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, self.kill()).await;
     }

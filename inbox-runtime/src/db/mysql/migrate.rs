@@ -1,4 +1,4 @@
-//! Creates or upgrades the tables on MariaDB and MySQL, where each statement commits by itself.
+//! Creates or upgrades the tables on MariaDB and MySQL, where each DDL statement commits implicitly.
 
 use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
@@ -24,7 +24,7 @@ pub(super) async fn migrate(
     let ledger = [&database, tables.name(TableKind::Migrations)]
         .map(MySql::quoted)
         .join(".");
-    // The migrator's own lock does not hold on MariaDB.
+    // The migrator's own lock does not work on MariaDB.
     let lock = lock_name("migrate", &ledger);
     let get_lock = Query::<MySql>::new(format!("SELECT GET_LOCK('{lock}', {WAIT})"));
     if !get_lock.one(conn).await?.flag(0)? {
@@ -51,7 +51,7 @@ async fn migrate_locked(
         .text(database)
         .text(tables.name(TableKind::Migrations));
     if find_ledger.optional(conn).await?.is_some() {
-        // A crash leaves a migration half done. All of ours can be run again.
+        // A crash can leave a migration half done. All of these migrations are safe to run again.
         run::<MySql>(conn, format!("DELETE FROM {ledger} WHERE success = FALSE")).await?;
     }
     let mut migrator = migrator::<MySql>(FILES, tables);

@@ -1,7 +1,8 @@
-//! MariaDB 10.6 and later, MySQL 8.0 and later: InnoDB, and an XA transaction around each message.
+//! MariaDB 10.6 and later, and MySQL 8.0 and later, with InnoDB and an XA transaction around each message.
 //!
-//! A handler runs between `XA START` and `XA END`. There the server refuses COMMIT, ROLLBACK, statements that commit
-//! implicitly, and, once a deadlock has rolled back, every write: nothing becomes durable but by our `XA COMMIT`.
+//! A handler runs between `XA START` and `XA END`. There, the server rejects COMMIT, ROLLBACK and statements that
+//! commit implicitly. After a deadlock it rejects every write. So only the inbox's `XA COMMIT` can make anything
+//! durable.
 
 mod baseline;
 mod claim;

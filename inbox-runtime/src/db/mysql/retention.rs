@@ -1,4 +1,4 @@
-//! A batch of the purge on MariaDB and MySQL: reads without locks, then deletes by key.
+//! A purge batch on MariaDB and MySQL, which reads without locks and then deletes by key.
 
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
@@ -11,7 +11,7 @@ use crate::db::retention::{
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
 
-/// How many keys one DELETE names.
+/// The number of keys in one DELETE.
 const BATCH_SIZE: usize = 1_000;
 
 /// Before any time that a table can hold.
@@ -24,11 +24,11 @@ impl Purging for MySql {
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
         let mut limits = vec![("innodb_lock_wait_timeout", seconds(LOCK_TIMEOUT))];
-        // MySQL cannot limit a statement that writes.
+        // MySQL has no timeout for statements that write.
         if statements.flavor.is_mariadb {
             limits.push(("max_statement_time", seconds(STATEMENT_TIMEOUT)));
         }
-        // Lock and limits belong to the session, which the caller closes after an error.
+        // The lock and the timeouts belong to the session, which the caller closes after an error.
         let lock = lock_name("purge", &statements.tables.processed);
         let current = list(&limits, |(name, _)| {
             format!("CONCAT('{name} = ', @@{name})")
@@ -94,8 +94,8 @@ async fn delete_expired(
     let has_key = Vec::from_iter(key.iter().map(is_equal)).join(" AND ");
     let mut removed = 0;
     for keys in keys.chunks(BATCH_SIZE) {
-        // A join, because for a long IN list the server scans the table, and so waits for every claim in work.
-        // Checks the time again, for rows that changed meanwhile; `+ INTERVAL 0` keeps it off the index.
+        // Use a join, because a long IN list makes the server scan the table and wait for every uncommitted claim.
+        // Check the time again in case a row has changed. `+ INTERVAL 0` prevents use of the time index.
         let delete = format!(
             "DELETE {table} FROM ({}) AS expired STRAIGHT_JOIN {table} \
              ON {has_key} \
@@ -111,7 +111,7 @@ async fn delete_expired(
     })
 }
 
-/// A SELECT of the key that ends `row`, as literals.
+/// Returns a SELECT of literals for the key in the last columns of `row`.
 fn select_key(row: &Row<MySql>, key: &[&str]) -> sqlx::Result<String> {
     let mut values = Vec::new();
     for (position, column) in (2..).zip(key) {

@@ -1,6 +1,7 @@
 //! Describes a table from the information schema of MariaDB and MySQL.
 //!
-//! Partitions need no look: the server wants their columns in each unique key, so the keys tell.
+//! Partitions need no separate check. Every unique key must include their columns, so the check of the keys covers
+//! them.
 
 use inbox_core::__private::Backend as _;
 use inbox_core::MAX_ID_BYTES;
@@ -18,7 +19,7 @@ const TABLE: &str = "
         WHERE CONSTRAINT_SCHEMA = $1 AND TABLE_NAME = $2 AND DELETE_RULE = 'CASCADE')
     FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2";
 
-/// All collations but these two ignore at least trailing spaces, `utf8mb4_bin` too.
+/// All collations except these two ignore trailing spaces, even `utf8mb4_bin`.
 const COLUMNS: &str = "
     SELECT LOWER(COLUMN_NAME), CONCAT_WS(' CHARACTER SET ', COLUMN_TYPE, CHARACTER_SET_NAME),
         CAST(CHARACTER_MAXIMUM_LENGTH AS SIGNED),
@@ -26,7 +27,7 @@ const COLUMNS: &str = "
         IS_NULLABLE = 'YES', COLUMN_DEFAULT, EXTRA LIKE '%auto_increment%'
     FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2 ORDER BY ORDINAL_POSITION";
 
-/// MariaDB checks a key that is too long for InnoDB by itself, without InnoDB's locks.
+/// MariaDB enforces a key that is too long for InnoDB with a hash, outside InnoDB's locks.
 const INDEXES: &str = "
     SELECT INDEX_NAME, NON_UNIQUE = 0, IF(INDEX_TYPE = 'HASH', 'is a hash', NULL), NULL,
         IF(SUB_PART < $3, CONCAT(COLUMN_NAME, '(', SUB_PART, ')'), COALESCE(LOWER(COLUMN_NAME), 'an expression'))
@@ -52,7 +53,8 @@ impl Catalog for MySql {
         }
         let engine = table.text(1)?;
         let wrong_engine = (engine != "InnoDB").then(|| {
-            format!("has the engine {engine}: only InnoDB has transactions here; run `ALTER TABLE {name} ENGINE = InnoDB`")
+            format!("has the engine {engine}, but the inbox needs InnoDB's transactions; run `ALTER TABLE {name} \
+             ENGINE = InnoDB`")
         });
         let columns = select(COLUMNS).all(conn).await?;
         let indexes = select(INDEXES).integer(MAX_ID_BYTES).all(conn).await?;
@@ -75,7 +77,7 @@ impl Catalog for MySql {
                 (is_bytes || is_text) && column.has_room_for(bytes)
             }
             Content::Bytes(bytes) => is_bytes && column.has_room_for(bytes),
-            // The nonce is only compared. The others are read, and the driver wants them signed.
+            // The nonce is only compared. Other integers are read, and the driver needs them to be signed.
             Content::Integer(8) => family == "bigint",
             Content::Integer(_) => {
                 matches!(family, "int" | "bigint") && !column.type_name.contains("unsigned")
@@ -101,7 +103,7 @@ impl Catalog for MySql {
     }
 }
 
-/// Asks by preparing statements, because no view shows what a user may do through roles.
+/// Finds missing privileges by preparing statements, because no view shows the privileges granted through roles.
 async fn denied(conn: &mut MySqlConnection, table: &str) -> sqlx::Result<Vec<String>> {
     let mut denied = Vec::new();
     for (privilege, rest) in [
@@ -117,7 +119,7 @@ async fn denied(conn: &mut MySqlConnection, table: &str) -> sqlx::Result<Vec<Str
             Err(error) if number(&error) == Some(ER_TABLEACCESS_DENIED) => {
                 denied.push(privilege.to_owned())
             }
-            // Other refusals, as of a missing column, have findings of their own.
+            // Other errors, such as a missing column, are reported by other checks.
             _ => {}
         }
     }

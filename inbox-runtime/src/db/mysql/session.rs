@@ -1,4 +1,4 @@
-//! MySQL's rule for sessions: one text sets back what can be set back; for anything else the session is closed.
+//! Sessions on MariaDB and MySQL. One round trip restores the known settings, and any other change closes the session.
 
 use std::fmt;
 
@@ -14,14 +14,13 @@ use crate::db::dialect::list;
 use crate::db::driver::{begin_counted, check_depth, garbled, one_row, run, unwind_to};
 use crate::db::session::{Sessions, TransactionOptions};
 
-/// What is known of a session.
 #[derive(Debug)]
 pub(crate) struct State {
-    /// The transaction that may be open. The driver knows nothing of XA: it counts one from checkout to release.
+    /// The transaction that may be open. The driver is unaware of XA, and counts one from checkout to release.
     pub(super) transaction: Option<Xid>,
     /// The last transaction whose COMMIT may have been sent.
     pub(super) committing: Option<Xid>,
-    /// Whether no transaction has begun since the last clean-up.
+    /// Whether no transaction has begun since the last cleanup.
     is_clean: bool,
     pub(super) baseline: Baseline,
     interrupt: Interrupt,
@@ -52,7 +51,7 @@ impl Sessions for MySql {
         pool: &MySqlPool,
     ) -> sqlx::Result<State> {
         let baseline = Baseline::read(conn, statements).await?;
-        // Ended behind the driver's back, so that it goes on counting it.
+        // The raw COMMIT below ends this transaction without telling the driver, which keeps counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
         let process_list = statements.flavor.process_list();
         let client = format!(
@@ -98,7 +97,7 @@ impl Sessions for MySql {
 
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
         let idle = seconds(options.idle_limit);
-        // The second one ends the statement of a process that is gone; on MySQL, only a SELECT.
+        // The second timeout ends the statement of a process that has died. On MySQL it only applies to SELECT.
         let limits = if statements.flavor.is_mariadb {
             [
                 ("idle_transaction_timeout", idle),
@@ -107,13 +106,13 @@ impl Sessions for MySql {
         } else {
             [("wait_timeout", idle), ("max_execution_time", idle * 1000)]
         };
-        // Not LEAST: MySQL takes its result for a decimal, which these settings refuse.
+        // LEAST does not work here. MySQL treats its result as a decimal, which these settings reject.
         let limits = list(limits, |(name, limit)| {
             format!(
                 "{name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
             )
         });
-        // InnoDB's own REPEATABLE READ reads from the snapshot, but writes over what was committed since.
+        // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
         let (isolation, check_writes) = match options.isolation {
             Isolation::RepeatableRead if statements.flavor.has_snapshot_isolation => (
                 Isolation::RepeatableRead,
@@ -169,14 +168,14 @@ impl Sessions for MySql {
         let Some(xid) = state.transaction else {
             return Ok(());
         };
-        // The server refuses it after a deadlock, and a second time.
+        // XA END fails after a deadlock or if it was already sent, and both are fine here.
         match run::<Self>(conn, format!("XA END {xid}")).await {
             Err(error) if number(&error).is_none() => return Err(error),
             _ => {}
         }
         run::<Self>(conn, format!("XA ROLLBACK {xid}")).await?;
         state.transaction = None;
-        // Now, so that the handler's failure is counted on another session if this one must be closed.
+        // Clean up now, so that if this session must be closed, the handler's failure is counted on another one.
         Self::clean_up(conn, statements, state).await
     }
 

@@ -1,4 +1,4 @@
-//! Stored messages on MariaDB and MySQL: the shared SQL does all but the search for heads.
+//! Stored messages on MariaDB and MySQL. Only the search for heads differs from the shared SQL.
 
 use sqlx::{MySql, MySqlConnection};
 
@@ -31,8 +31,8 @@ impl Leasing for MySql {
 impl Notifying for MySql {}
 
 impl Advancing for MySql {
-    /// A statement for each key, because in a subquery MySQL would read the whole aggregate. As text, because MariaDB
-    /// reads all of its done rows when a prepared statement runs again.
+    /// Uses one statement per key, because in a subquery MySQL would read all of the key's rows. The statements are not
+    /// prepared, because MariaDB reads all of a key's done rows when it reuses a prepared statement.
     async fn next_heads(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,

@@ -1,19 +1,19 @@
-//! Messages to publish. Order per key rests on one rule: a message is sent only after the one before it was confirmed.
+//! The outbox table. One rule preserves the order per key: a message is sent only after the previous one was confirmed.
 //!
 //! ```text
 //!  write ─► pending ─────────────────────────────────────┬─► sent
-//!    │         │ it failed, or its key is held           │
+//!    │         │ it failed, or its key is blocked        │
 //!    ▼         ▼                                         │
-//!  delayed ─► waiting ── next_attempt_at has come ───────┘
-//!              ▲  │ it will never go out
+//!  delayed ─► waiting ── next_attempt_at is reached ─────┘
+//!              ▲  │ it failed permanently
 //!        retry │  ▼
 //!              dead
 //! ```
 //!
-//! A row that has failed holds its key: it has `held_key`, and so have the rows that line up behind it. They are out of
-//! the way of the pending ones, however many they are. Whether a row may go is decided by the one statement that reads
-//! it, so a relay that acts on an old reading sends copies, but nothing out of order. `next_attempt_at` only says when a
-//! line is worth reading; the first of each line has one, unless it is dead.
+//! A failed row blocks its ordering key. It gets a `held_key`, and so do the rows that queue behind it, which keeps
+//! them out of the scan for pending rows. The statement that reads a row also decides whether it may be sent, so a
+//! relay with stale results can send duplicates, but never out of order. `next_attempt_at` only says when to read a
+//! key's queue again. The first row of each queue has one, unless it is dead.
 
 mod operator;
 mod record;

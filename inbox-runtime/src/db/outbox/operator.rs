@@ -1,4 +1,4 @@
-//! What an operator does to the outbox: list, retry, redirect, discard.
+//! Operator actions on the outbox: list, retry, redirect and discard.
 
 use std::time::SystemTime;
 
@@ -11,23 +11,36 @@ use crate::db::driver::{Query, Row, changed};
 use crate::db::filter::Filter;
 use crate::db::time::moment;
 
-/// A message of the outbox that is not sent, without its payload.
+/// An unsent outbox message, without its payload.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, OutboxState};
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let page = admin.outbox().list(OutboxState::Dead, &Filter::new()).await?;
+/// for entry in page.entries {
+///     println!("#{} to {}: {:?}", entry.id, entry.destination, entry.failure);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxEntry {
-    /// The number by which an operator names it. Later messages have higher ones.
+    /// The row id, which identifies the message in operator actions. Later messages have higher ids.
     pub id: i64,
-    /// The id under which it is published.
+    /// The message id that it is published with.
     pub message_id: String,
-    /// Where it goes.
+    /// The destination, such as a topic or a queue.
     pub destination: String,
-    /// The key whose later messages wait for it.
+    /// The ordering key whose later messages wait for this one.
     pub held_key: Option<String>,
-    /// When it was written; of one that has waited after a delay, when that ended.
+    /// When the message was written. If a delayed message has had to wait further, this is when its delay ended.
     pub created_at: SystemTime,
-    /// How often it has failed.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// What the last attempt was answered.
+    /// The error from the last attempt.
     pub failure: Option<String>,
 }
 
@@ -67,7 +80,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .collect()
     }
 
-    /// The message of a row.
+    /// Returns the message in a row.
     pub(crate) async fn message(&mut self, id: i64) -> sqlx::Result<Option<Envelope>> {
         let select = format!("SELECT headers, payload FROM {} WHERE id = $1", self.table);
         let select = Query::<Db>::new(select).integer(id).uncached();
@@ -79,7 +92,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         envelope.map(Some).map_err(corrupt)
     }
 
-    /// Makes these rows due now if they are dead or wait for a time, and returns how many it changed.
+    /// Makes these rows due now if they are dead or scheduled. Returns the number of rows changed.
     pub(crate) async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let changes = format!(
             "status = CASE WHEN status = 'dead' THEN 'waiting' ELSE status END, next_attempt_at = {}",
@@ -90,10 +103,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         self.update(&changes, &rows).await
     }
 
-    /// Gives those of these rows that are not sent another destination, and returns how many they are. Those that have failed
-    /// are due at once.
+    /// Changes the destination of the unsent rows among `ids`, and returns their number. Failed rows become due now.
     pub(crate) async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
-        // Or a round could blame them for what their old destination has answered.
+        // Without the lock, a running round could record a failure from the old destination.
         self.lock().await?;
         let due = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
         let failed = "status = 'dead' OR (status = 'waiting' AND next_attempt_at IS NOT NULL)";
@@ -110,7 +122,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         update.text(destination).uncached().execute(self.conn).await
     }
 
-    /// Deletes a message that is not sent, lets its key go on, and returns whether there was one.
+    /// Deletes an unsent message and unblocks its ordering key. Returns `false` if there was no such message.
     pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
         let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);

@@ -1,4 +1,4 @@
-//! Writes what became of the messages of a round.
+//! Records the outcomes of a relay round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,36 +10,32 @@ use crate::db::dialect::{Dialect, has_id, id_list};
 use crate::db::driver::{Query, changed};
 use crate::db::sql::SharedSql;
 
-/// What an attempt to send a message came to.
+/// The result of one attempt to send a message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublishOutcome {
-    /// The broker has confirmed it.
+    /// The broker confirmed the message.
     Sent,
-    /// Its destination has not answered yet. That is no failure, but it holds its key.
+    /// The destination has not responded yet. This is not a failure, but it blocks the ordering key.
     Postponed {
-        /// When it is due.
         after: Duration,
     },
-    /// It is tried again, and holds its key until then.
+    /// The message will be retried, and blocks its ordering key until then.
     Retry {
-        /// What was answered.
         failure: FailureText,
-        /// When.
         after: Duration,
-        /// Whether the broker knew no place for it.
+        /// Whether the broker could not route the message.
         is_unroutable: bool,
     },
-    /// It is set aside.
+    /// The message failed permanently.
     Dead {
-        /// Why.
         failure: FailureText,
-        /// Whether the later messages of its key wait for it.
+        /// Whether it blocks its ordering key.
         holds_key: bool,
     },
 }
 
 impl PublishOutcome {
-    /// Returns the UPDATE that records this for the rows `ids`, and the value of its `$1`.
+    /// Returns the UPDATE that records this outcome for the rows `ids`, and the value of its `$1`.
     fn update(&self, sql: &SharedSql, ids: &str) -> (String, Option<&FailureText>) {
         let ids = ("ids", ids);
         match self {
@@ -69,9 +65,9 @@ impl PublishOutcome {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Marks all rows of a round as sent while they are on their way, so that database and broker work at the same time.
+    /// Marks a round's rows as sent while they are in flight, so that the database and the broker work in parallel.
     ///
-    /// Nobody sees that before the commit, and [`record`](Self::record) takes it back unless all were confirmed.
+    /// The marks are invisible until the commit, and [`record`](Self::record) undoes them unless all were confirmed.
     pub(crate) async fn mark_ahead(
         &mut self,
         round: &mut Round,
@@ -82,7 +78,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(())
     }
 
-    /// Writes the outcomes of the rows that were tried. Returns whether that has made other rows due.
+    /// Writes the outcomes of the rows that were tried. Returns `true` if that made other rows due.
     pub(crate) async fn record(
         &mut self,
         round: &Round,
@@ -114,7 +110,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await
     }
 
-    /// Leaves those that stand in lines. Most rounds have no other rows, and so need not ask for lines.
+    /// Marks confirmed rows as sent, except those of blocked keys. Most rounds have none, and need no other statement.
     async fn mark_sent(
         &mut self,
         round: &Round,
@@ -142,7 +138,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(Marked { wanted, done })
     }
 
-    /// The lines that these rows stand in now. That may be news: an answer can be late, and another relay quicker.
+    /// Reads the current `held_key` of these rows. Another relay may have changed it before a late confirmation
+    /// arrived.
     async fn held_keys(
         &mut self,
         outcomes: &[(i64, PublishOutcome)],
@@ -159,7 +156,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 }
 
-/// These rows, unless another relay has sent them meanwhile. No index serves that, so none leads to rows of writers.
+/// Returns the condition for these rows, unless another relay has already sent them. COALESCE keeps the server from
+/// using an index that leads to the rows of open transactions.
 pub(super) fn unsent(rows: Vec<i64>) -> String {
     format!("{} AND COALESCE(status, '') <> 'sent'", has_id(rows))
 }

@@ -1,4 +1,4 @@
-//! The outbox on one connection, and what its statements share.
+//! The outbox table on one connection, and helpers for its statements.
 
 use std::sync::Arc;
 
@@ -6,30 +6,41 @@ use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
 use crate::db::lock::{lock, locking};
 
-/// How many lines one statement reads. SQLite joins no more than 500 SELECTs.
+/// The number of ordering keys that one statement reads. SQLite allows at most 500 SELECTs in a UNION.
 const KEYS_PER_QUERY: usize = 64;
 
 /// The name of the lock that a relay holds during a round.
 const LOCK: &str = "relay";
 
-/// Why a message is still in the outbox.
+/// The state of an unsent outbox message.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, OutboxState};
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let waiting = admin.outbox().list(OutboxState::Waiting, &Filter::new()).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OutboxState {
-    /// No relay has come to it yet.
+    /// No relay has tried to send the message yet.
     Pending,
-    /// Its writer asked for a delay.
+    /// The message was published with a delay.
     Delayed,
-    /// It waits for its next attempt, or behind a message of its key.
+    /// The message is waiting for a retry, or for an earlier message with the same ordering key.
     Waiting,
-    /// It was set aside, until an operator retries or discards it.
+    /// The message failed permanently, and stays until an operator retries or discards it.
     Dead,
 }
 
 impl OutboxState {
-    /// The condition for such rows, and their order, oldest first.
+    /// Returns the condition and the ORDER BY clause for rows in this state, oldest first.
     ///
-    /// A range, so that only the index on the status has that order: by the primary key all sent rows would come first.
+    /// The condition is a range so that only the status index has this order. A primary key scan would read all sent
+    /// rows first.
     pub(super) fn oldest_first(self, and: &str) -> String {
         let status = match self {
             Self::Pending => "pending",
@@ -43,7 +54,7 @@ impl OutboxState {
     }
 }
 
-/// The text that begins a relay's round. It takes the lock too where it can, because a new message waits for each round trip.
+/// The SQL that begins a relay round. Where possible it also takes the lock, because each round trip adds latency.
 #[derive(Debug)]
 pub(crate) struct RoundBegin {
     pub(crate) text: Arc<str>,
@@ -51,7 +62,7 @@ pub(crate) struct RoundBegin {
 }
 
 impl RoundBegin {
-    /// From the text that begins any transaction.
+    /// Extends the SQL that begins an ordinary transaction.
     pub(crate) fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
         let lock = Db::CAN_EXTEND_BEGIN.then(|| locking::<Db>(statements, &format!("'{LOCK}'")));
         // The statistics of a queue are always stale.
@@ -63,11 +74,7 @@ impl RoundBegin {
     }
 }
 
-/// The outbox. Methods run in the open transaction unless they say otherwise.
-///
-/// # Errors
-///
-/// Every method fails with what the database answers.
+/// The outbox table. Methods run in the open transaction unless they say otherwise.
 pub(crate) struct OutboxRows<'c, Db: Dialect> {
     pub(super) conn: &'c mut Db::Connection,
     pub(super) statements: &'c Db::Statements,
@@ -75,7 +82,6 @@ pub(crate) struct OutboxRows<'c, Db: Dialect> {
 }
 
 impl<'c, Db: Dialect> OutboxRows<'c, Db> {
-    /// The outbox on this connection.
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let table = &Db::table_names(statements).outbox;
         Self {
@@ -85,12 +91,12 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         }
     }
 
-    /// Takes the lock under which lines change. A relay holds it while it sends, so that no other sends the same.
+    /// Takes the lock that guards the keys' queues. A relay holds it while sending, so that others send no duplicates.
     pub(crate) async fn lock(&mut self) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, LOCK).await
     }
 
-    /// Runs a SELECT for each key, whose parameter `select` is given. Sorts the rows by their first column, the id.
+    /// Runs a SELECT for each key, and sorts the rows by their first column, the id. `select` gets the key's parameter.
     pub(super) async fn queues(
         &mut self,
         keys: &[&str],
@@ -107,7 +113,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         Ok(rows)
     }
 
-    /// Makes the first row of each of these lines due if nothing says when it is. Returns whether there was one.
+    /// Makes the first row of each key's queue due if it has no due time. Returns `true` if any row changed.
     pub(super) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
         let table = self.table;
         let first = |key: &str| {
@@ -126,14 +132,14 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         Ok(!next.is_empty() && self.update(&due, &has_id(next)).await? > 0)
     }
 
-    /// Makes `changes` to the rows that meet `condition`, and returns how many they are.
+    /// Applies `changes` to the rows that meet `condition`, and returns their number.
     pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
         let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
         changed::<Db>(self.conn, update).await
     }
 }
 
-/// The condition for a row that is delayed or has failed, and whose time has come.
+/// Returns the condition that a delayed or failed row is due.
 pub(super) fn is_due<Db: Dialect>() -> String {
     Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
 }

@@ -1,4 +1,4 @@
-//! What the outbox holds. These are texts without parameters: each runs by itself, also behind a pooler.
+//! Queries for the outbox's status. They have no parameters, so they need no transaction, even behind a pooler.
 
 use std::time::Duration;
 
@@ -11,33 +11,43 @@ use crate::db::driver::one_row;
 pub(crate) struct OutboxStatus {
     /// Whether there are new messages.
     pub(crate) has_pending: bool,
-    /// Whether some have waited long enough.
+    /// Whether any delayed or failed message is due.
     pub(crate) has_due: bool,
 }
 
-/// How many messages the outbox has not sent. Each count stops at [`OutboxSize::MAX_COUNT`].
+/// The number of unsent outbox messages in each state. Each count stops at [`OutboxSize::MAX_COUNT`].
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let size = admin.outbox().size().await?;
+/// println!("{} pending, {:?} behind", size.pending, size.lag);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct OutboxSize {
-    /// No relay has come to them yet.
+    /// Messages that no relay has tried to send yet.
     pub pending: u64,
-    /// Their writers asked for a delay.
+    /// Messages that were published with a delay.
     pub delayed: u64,
-    /// They wait for their next attempt, or behind a message of their key.
+    /// Messages that are waiting for a retry, or for an earlier message with the same ordering key.
     pub waiting: u64,
-    /// They were set aside.
+    /// Messages that failed permanently.
     pub dead: u64,
-    /// The age of the oldest one that is pending or waiting; zero without any.
+    /// The age of the oldest pending or waiting message, or zero if there is none.
     pub lag: Duration,
 }
 
 impl OutboxSize {
-    /// Where counting stops, so that it stays cheap.
+    /// The number at which counting stops, which keeps the query cheap.
     pub const MAX_COUNT: u64 = 100_000;
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Looks for work, and locks nothing.
+    /// Checks for work without taking locks.
     pub(crate) async fn status(&mut self) -> sqlx::Result<OutboxStatus> {
         let select = format!(
             "SELECT (SELECT 1 FROM {table} WHERE {pending} LIMIT 1), \
@@ -53,7 +63,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         })
     }
 
-    /// Counts what is not sent.
+    /// Counts the unsent messages.
     pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
         use OutboxState::{Dead, Delayed, Pending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));

@@ -1,4 +1,4 @@
-//! Reads what a relay may send now.
+//! Reads the messages that a relay may send now.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
 use crate::db::sql::Template;
 
-/// How many rows one reading takes.
+/// The maximum number of rows that one query reads.
 const ROWS: usize = 1024;
 
-/// How many bytes of payload a round has in memory: this much in small ones, and as much in others.
+/// A round's memory budget for payloads. It applies once to small payloads and once to large ones.
 const BYTES: usize = 16 << 20;
 
 /// A payload up to this size is read with its row.
@@ -22,19 +22,16 @@ const SMALL: usize = BYTES / ROWS;
 /// A message that may be sent.
 #[derive(Debug)]
 pub(crate) struct OutboxMessage {
-    /// Its row.
     pub(crate) row: i64,
-    /// Where it goes.
     pub(crate) destination: String,
-    /// What it stays in order with.
+    /// The ordering key.
     pub(crate) key: Option<String>,
-    /// The message; an error when somebody changed what was written.
+    /// The message, or an error if its stored headers were corrupted.
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
-    /// Whether it has not waited yet.
+    /// Whether the row was `pending`, rather than delayed or waiting.
     pub(crate) is_new: bool,
-    /// How often it has failed.
     pub(crate) attempts: u32,
-    /// For how long every attempt has found it unroutable.
+    /// How long the message has been unroutable on every attempt.
     pub(crate) unroutable_for: Duration,
     bytes: usize,
     is_queued: bool,
@@ -59,22 +56,22 @@ impl OutboxMessage {
     }
 }
 
-/// What one round of a relay has found besides its messages.
+/// The state of one relay round.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     messages: Vec<OutboxMessage>,
-    /// Whether more may be ready than it has taken.
+    /// Whether the round hit a limit, so that more messages may be ready.
     pub(crate) is_full: bool,
-    /// Whether that may be new messages.
+    /// Whether more pending messages may be ready.
     pub(crate) has_more_new: bool,
-    /// Rows that have to wait behind another.
+    /// Rows that must wait behind an earlier one with the same key.
     pub(super) blocked: Vec<i64>,
-    /// The keys whose lines it has read, or adds to.
+    /// The keys whose queues the round reads or adds to.
     pub(super) queues: BTreeSet<String>,
     pub(super) marked_ahead: Option<Marked>,
 }
 
-/// How many rows were to be marked as sent, and how many of them stood in no line and are.
+/// The number of rows to mark as sent, and the number that were marked because their key was not blocked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Marked {
     pub(super) wanted: usize,
@@ -82,15 +79,15 @@ pub(super) struct Marked {
 }
 
 impl Round {
-    /// Whether it has something to record even if it sends nothing.
+    /// Returns `true` if the round has rows to record as blocked, even if it sends nothing.
     pub(crate) const fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
     }
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Reads the oldest pending messages, and `with_due` also those that have waited long enough. Those of one key
-    /// are the next of that key, in their order.
+    /// Reads the oldest pending messages and, if `with_due` is set, the delayed and failed ones that are due. For each
+    /// ordering key, it returns the next messages in order.
     pub(crate) async fn take(
         &mut self,
         with_due: bool,
@@ -151,7 +148,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
                 round.messages.push(message);
             }
         }
-        // They are due, but a transaction that committed late has put another before them.
+        // These rows are due, but a transaction that committed late has put an earlier row in front of them.
         round.blocked.extend(queued);
         Ok(())
     }
@@ -167,7 +164,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         rows.iter().map(OutboxMessage::read).collect()
     }
 
-    /// Ends the round where they no longer fit into memory.
+    /// Loads the large payloads, and truncates the round when they exceed the memory budget.
     async fn read_large_payloads(&mut self, round: &mut Round) -> sqlx::Result<()> {
         let (mut large, mut bytes) = (Vec::new(), 0);
         for (position, message) in round.messages.iter().enumerate() {

@@ -17,14 +17,14 @@ use crate::db::dialect::Hex;
 use crate::db::driver::{Query, QueryResults, Row, check_depth, garbled, run};
 use crate::db::session::Sessions as _;
 
-/// How long a busy session keeps its plans. The tables of failures are usually empty, so the plans scan them; once an
+/// How long a busy session keeps its plans. The failure tables are usually empty, so the plans scan them. After an
 /// outage has filled them, every claim would be slow until the next ANALYZE.
 const PLAN_LIFETIME: Duration = Duration::from_secs(10);
 
-/// How many claims use the same plans at least: planning costs as much as several messages.
+/// The minimum number of claims between replans, because planning costs as much as several messages.
 const CLAIMS_PER_PLAN: u32 = 100;
 
-/// Pauses and returns a row while a transaction is open. Ignores prepared transactions, which may never end.
+/// Sleeps briefly and returns a row if a transaction is open. Ignores prepared transactions, which may never end.
 const IS_STILL_OPEN: &str = "SELECT pg_sleep(0.02) FROM pg_locks \
      WHERE locktype = 'transactionid' AND transactionid::text = split_part($1, '-', 1) \
      AND mode = 'ExclusiveLock' AND granted AND pid IS NOT NULL";
@@ -108,7 +108,8 @@ pub(super) fn push_claims(pipeline: &mut Pipeline<'_>, claims: &Claims<'_>) {
             pipeline.prepare(Prepared::FenceMany);
         }
     }
-    // Before the handler runs: if it drops the prepared statements, its own fence fails and not the next claim.
+    // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
+    // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
     discard_old_plans(pipeline);
 }
@@ -145,7 +146,7 @@ fn push_many(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>]) {
         Prepared::ClaimMany,
         format_args!("{ids},{consumer},{kinds},{correlations},{hashes}"),
     );
-    // The claim timeout is for the claims alone.
+    // The claim timeout applies only to the claims.
     let lock_timeout = text(&*pipeline.statements.lock_timeout);
     pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
     let history = if claims.iter().all(|claim| claim.is_leased) {
@@ -166,7 +167,7 @@ fn discard_old_plans(pipeline: &mut Pipeline<'_>) {
     }
 }
 
-/// Reads the rest of a text whose first transaction has ended, after returning `rows_before` rows.
+/// Reads the next claims from a pipeline whose first transaction has ended and returned `rows_before` rows.
 pub(super) fn read_next(
     state: &mut State,
     next: Option<&Claims<'_>>,
@@ -181,7 +182,7 @@ pub(super) fn read_next(
     }))
 }
 
-/// Reads the rows of claims and history; `None` if one is something else.
+/// Reads the claim and history rows. Returns `None` if a row is unexpected.
 fn read_claims(
     state: &mut State,
     claims: &Claims<'_>,
@@ -225,7 +226,7 @@ fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) {
     pipeline.execute(Prepared::Existing, format_args!("{ids},{consumer}"));
 }
 
-/// Reads one row for each key; `None` if one is missing or something else.
+/// Reads one row for each key. Returns `None` if a row is missing or unexpected.
 fn read_existing(keys: &[ClaimKey<'_>], rows: &[Row<Postgres>]) -> Option<Vec<ExistingClaim>> {
     let read = |row| match text_of(row) {
         "absent" => Some(ExistingClaim::Absent),

@@ -1,4 +1,4 @@
-//! Fence, COMMIT and the next claims in one round trip; the number of completed statements tells what happened.
+//! Sends the fence, COMMIT and the next claims in one round trip. The count of completed statements gives the outcome.
 
 use inbox_core::Isolation;
 use sqlx::{Connection as _, PgConnection, Postgres};
@@ -19,8 +19,8 @@ use crate::db::dialect::Hex;
 use crate::db::driver::{garbled, run, uneven_depth};
 use crate::db::response::encode;
 
-/// COMMIT runs the query of a cursor that is to outlive it, and rolls back if that fails. `concat` keeps this one from
-/// failing when it is planned.
+/// COMMIT runs the query of a WITH HOLD cursor, and rolls back if it fails. `concat` keeps this query from failing
+/// earlier, during planning.
 const FORBID_COMMIT: &str =
     "DECLARE inbox_dry_run CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
 
@@ -36,7 +36,7 @@ impl Committing for Postgres {
         if let Some(depth) = uneven_depth::<Self>(conn) {
             return (CommitOutcome::Uneven(depth), None);
         }
-        // A query that the handler gave up is answered first, perhaps never.
+        // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = conn.flush().await {
             return (fence_failed(statements, error), None);
         }
@@ -48,7 +48,7 @@ impl Committing for Postgres {
         let fence = push_fence(&mut pipeline, done, &ctids);
         push_done(&mut pipeline, done);
         push_forget_failures(&mut pipeline, done, &ctids);
-        // Last, because it moves the claim away from its ctid.
+        // This comes last, because the update changes the claim's ctid.
         if let Some(response) = done.response {
             let (claim, response) = (text(ctids.trim()), encode(response));
             pipeline.execute(
@@ -66,7 +66,7 @@ impl Committing for Postgres {
         let results = pipeline.send(conn).await;
         state.ctids = ctids;
 
-        // After a half-read COPY the driver lags behind, and these are the answers to a text of the handler.
+        // After a half-read COPY the driver is out of sync, and these results belong to the handler's statements.
         let first_row = results.rows.first().map(text_of).unwrap_or_default();
         if results.completed >= fence && !first_row.starts_with("fenced 1") {
             return (CommitOutcome::Garbled, None);
@@ -149,14 +149,14 @@ impl Committing for Postgres {
             "off" => "on",
             other => other,
         });
-        // Another session proves nothing: the server may have restarted and lost our commits.
+        // A flush on another session proves nothing, because the server may have restarted and lost the commits.
         let if_same_session = if_same_session(state);
         let mut pipeline = between_transactions(conn, statements, state)?;
         pipeline.extend(&statements.restore_settings);
         pipeline.set(statements.worker_settings);
         pipeline.push("BEGIN READ WRITE");
         pipeline.push(format_args!("SET LOCAL synchronous_commit = {durability}"));
-        // A commit that wrote to the log waits for all that was logged before.
+        // A commit that wrote to the WAL waits until all earlier WAL is flushed too.
         pipeline.push(format_args!(
             "SELECT pg_logical_emit_message(true, 'inbox', '')::text {if_same_session}"
         ));
@@ -206,17 +206,17 @@ fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>, c
 
 fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {
     match sqlstate(&error) {
-        // Without a word from the server, it may have run the whole text.
+        // Without a response from the server, the whole pipeline may have run.
         None => CommitOutcome::Unknown(error),
         Some(IN_FAILED_TRANSACTION) => CommitOutcome::Aborted,
         Some(DIVISION_BY_ZERO) => CommitOutcome::Gone,
-        // A pooler takes the session away when the transaction ends.
+        // A pooler reassigns the session when the transaction ends.
         Some(UNKNOWN_STATEMENT) if statements.behind_pooler => CommitOutcome::Gone,
         Some(_) => CommitOutcome::Unproven(error),
     }
 }
 
-/// A statement between fence and COMMIT failed.
+/// Classifies the failure of a statement between the fence and COMMIT.
 fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
     match sqlstate(&error) {
         None => CommitOutcome::Unknown(error),

@@ -1,4 +1,4 @@
-//! PostgreSQL's spelling, and what start-up learned about the pool's sessions.
+//! PostgreSQL's SQL dialect, and the session settings that were read at startup.
 
 use std::time::Duration;
 
@@ -19,17 +19,17 @@ templates! {
     }
 }
 
-/// The tables, and a session as the pool hands it out.
+/// The table names, the statements, and the settings of a session at checkout.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: PostgresSql,
     pub(super) shared_sql: SharedSql,
-    /// Brings back the pool's role.
+    /// The statement that restores the pool's role.
     pub(super) restore_role: String,
-    /// Bring back the pool's settings and role.
+    /// The statements that restore the pool's settings and role.
     pub(super) restore_settings: Vec<String>,
-    /// What a worker's session has on top of those: [`READ_ONLY`] and, where it exists, [`CHECK_CONNECTION`].
+    /// A worker's additional settings: [`READ_ONLY`] and, if it is supported, [`CHECK_CONNECTION`].
     pub(super) worker_settings: &'static [Setting],
     pub(super) synchronous_commit: String,
     pub(super) lock_timeout: String,
@@ -41,10 +41,10 @@ pub(crate) struct Statements {
 /// A name and a value.
 pub(super) type Setting = (&'static str, &'static str);
 
-/// Only our BEGIN says READ WRITE, so a handler that has ended our transaction can write no more.
+/// Only the inbox's BEGIN says READ WRITE, so a handler that ends the transaction can no longer write.
 pub(super) const READ_ONLY: Setting = ("default_transaction_read_only", "on");
 
-/// Makes the server end a running statement when we close its connection. PostgreSQL 13 and Windows lack it.
+/// Makes the server cancel a running statement when its connection closes. PostgreSQL 13 and Windows lack it.
 pub(super) const CHECK_CONNECTION: Setting = ("client_connection_check_interval", "500");
 
 impl Dialect for Postgres {
@@ -86,7 +86,7 @@ impl Dialect for Postgres {
     }
 }
 
-/// A time limit as a setting: at least 1, because 0 means "no limit".
+/// Converts a timeout for use in a setting. The result is at least 1, because 0 means "no limit".
 pub(super) fn milliseconds(limit: Duration) -> i32 {
     i32::try_from(limit.as_millis()).unwrap_or(i32::MAX).max(1)
 }

@@ -1,4 +1,4 @@
-//! Checks PostgreSQL's tables and settings at start-up, as a session of the pool sees them.
+//! Checks PostgreSQL's tables and settings at startup, as a pooled session sees them.
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ pub(super) async fn inspect(
     options: &InspectOptions,
 ) -> sqlx::Result<Inspection<Postgres>> {
     pooler::check(conn, options.behind_pooler).await?;
-    // One transaction, because behind a pooler what the driver prepares is gone after it.
+    // Use one transaction, because behind a pooler the driver's prepared statements do not outlast it.
     let mut tx = conn.begin().await?;
     let schema = resolve_schema(&mut tx, tables).await?;
     let mut findings = check_tables::<Postgres>(&mut tx, tables, &schema).await?;
     let settings = Settings::read(&mut tx).await?;
     let restore_settings = restore_settings(&mut tx, &settings).await?;
-    // Last, because a refusal aborts the transaction.
+    // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
     tx.rollback().await?;
@@ -73,8 +73,7 @@ pub(super) async fn inspect(
     })
 }
 
-/// The schema that holds the tables: the one asked for, else where the session's search path finds them, else
-/// where the search path would create them.
+/// Returns the configured schema, or else the one in which the search path finds the tables or would create them.
 async fn resolve_schema(conn: &mut PgConnection, tables: &Tables) -> sqlx::Result<String> {
     if let Some(schema) = tables.schema_name() {
         return Ok(schema.to_owned());
@@ -141,26 +140,27 @@ impl Settings {
     fn check(&self, options: &InspectOptions, findings: &mut Vec<Finding>) {
         if self.version < 130_000 {
             findings.push(Finding::problem(format!(
-                "the server's version is {}: PostgreSQL 13 or later is needed",
+                "the server's version is {}, but the inbox needs PostgreSQL 13 or later",
                 self.version
             )));
         }
         if self.encoding != "UTF8" {
             findings.push(Finding::problem(format!(
-                "the database's encoding is {}: ids and types are any Unicode text, so it must be UTF8",
+                "the database's encoding is {}, but it must be UTF8, because message ids and types can contain any \
+                 Unicode text",
                 self.encoding
             )));
         }
         if self.client_encoding != "UTF8" {
             findings.push(Finding::problem(format!(
-                "the pool sets client_encoding = {}: the driver sends and reads UTF-8, so text would be stored garbled; \
-                 leave the setting alone",
+                "the pool sets client_encoding = {}: the driver uses UTF-8, so stored text would be corrupted; remove \
+                 the setting",
                 self.client_encoding
             )));
         }
         if self.in_recovery {
             findings.push(Finding::problem(
-                "the server is a standby in recovery: connect the pool to the primary, the claim is a write",
+                "the server is a standby in recovery, but the inbox must write; connect the pool to the primary",
             ));
         }
         if matches!(self.synchronous_commit.as_str(), "off") {
@@ -171,7 +171,7 @@ impl Settings {
         }
         if self.fsync == "off" {
             findings.push(Finding::warning(
-                "fsync = off: a power cut can lose a commit after its message was acked; set it to on",
+                "fsync = off: a power failure can lose a commit after its message was acked; set it to on",
             ));
         }
         if self.prepared_transactions > 0 {
@@ -184,7 +184,8 @@ impl Settings {
         if let Some(limit) = self.idle_limit.filter(|limit| *limit < options.max_handler) {
             findings.push(Finding::warning(format!(
                 "idle_in_transaction_session_timeout = {} ms is shorter than the longest handler timeout of {} ms: \
-                 a handler that waits for something else than the database is cut off earlier",
+                 the server will disconnect a handler that waits that long between statements; raise the setting or \
+                 lower the timeout",
                 limit.as_millis(),
                 options.max_handler.as_millis()
             )));
@@ -192,14 +193,14 @@ impl Settings {
     }
 }
 
-/// The statements that reset a session, and repeat what the pool sets on its connections.
+/// Returns the statements that reset a session and reapply the pool's own settings.
 async fn restore_settings(
     conn: &mut PgConnection,
     settings: &Settings,
 ) -> sqlx::Result<Vec<String>> {
     let mut restore = vec!["RESET ALL".to_owned()];
     if settings.is_superuser {
-        // Nobody else can have changed it.
+        // Only a superuser can change the session authorization.
         restore.push("SET SESSION AUTHORIZATION DEFAULT".to_owned());
     }
     restore.push(settings.restore_role());
@@ -217,7 +218,7 @@ async fn restore_settings(
     Ok(restore)
 }
 
-/// Settings whose value is a list of names, which a quoted literal would turn into one name.
+/// Returns `true` for settings whose value is a list of names, which quoting would turn into one name.
 fn is_list_setting(name: &str) -> bool {
     matches!(
         name,

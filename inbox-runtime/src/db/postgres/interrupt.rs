@@ -1,4 +1,4 @@
-//! Ends a transaction from another connection, where the server goes on with the statement of a client that is gone.
+//! Ends a transaction from another connection, on servers that keep running a statement after its client disconnects.
 
 use sqlx::{ConnectOptions as _, Connection as _, PgPool, Postgres};
 
@@ -6,16 +6,16 @@ use super::literals::text;
 use crate::db::driver::run;
 use crate::db::session::INTERRUPT_TIMEOUT;
 
-/// How to find a transaction. The process would not do: behind a pooler it goes on to serve others.
+/// Identifies a transaction to end. A process id is not enough, because behind a pooler it later serves other clients.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
     pub(super) pool: PgPool,
-    /// The `MARK` of its claims; empty when there is nothing to end.
+    /// The `MARK` of the transaction's claims, or empty if there is nothing to end.
     pub(super) mark: String,
 }
 
 impl Interrupt {
-    /// If this fails, the statement runs to its end.
+    /// Ends the transaction. If this fails, the statement runs to completion.
     pub(super) async fn run(self) {
         let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, self.terminate()).await;
     }
@@ -23,7 +23,7 @@ impl Interrupt {
     async fn terminate(self) -> sqlx::Result<()> {
         let mut conn = self.pool.connect_options().connect().await?;
         let mark = text(&*self.mark);
-        // Only the role that logged in sees its sessions. After a crash, a later transaction may get the same id.
+        // Only the login role can see its sessions. Compare the time too, because ids are reused after a crash.
         let terminate = format!(
             "SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
              WHERE backend_xid::text = split_part({mark}, '-', 1) \

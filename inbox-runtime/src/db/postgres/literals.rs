@@ -1,7 +1,7 @@
-//! Values in the text of a statement, which cannot have parameters when it shares a round trip with others.
+//! SQL literals, for statements that share a round trip and therefore cannot have parameters.
 //!
-//! Quotes, backslashes and all that is not printable ASCII are written as hex escapes. So a value is read as data
-//! and nothing else, whatever the session's encoding and settings are.
+//! Quotes, backslashes and bytes outside printable ASCII are written as hex escapes. A value is therefore always parsed
+//! as data, regardless of the session's encoding and settings.
 
 use std::fmt::{self, Display, Formatter, Write as _};
 
@@ -9,7 +9,7 @@ const fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')
 }
 
-/// Displays a text, or NULL.
+/// Displays a string literal, or NULL.
 pub(super) fn text<'a>(value: impl Into<Option<&'a str>>) -> impl Display {
     let value = value.into();
     fmt::from_fn(move |f| match value {
@@ -29,7 +29,7 @@ pub(super) fn text<'a>(value: impl Into<Option<&'a str>>) -> impl Display {
     })
 }
 
-/// Displays an array of texts, or NULL if it has none.
+/// Displays an array of strings, or NULL if every element is `None`.
 pub(super) fn texts<'a>(values: impl Iterator<Item = Option<&'a str>> + Clone) -> impl Display {
     fmt::from_fn(move |f| {
         let needs_no_escape =
@@ -68,7 +68,7 @@ fn write_list(
     Ok(())
 }
 
-/// What hex digits stand for.
+/// Decodes hex digits.
 pub(super) fn bytes_of_hex(text: &str) -> Vec<u8> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16).unwrap_or_default() as u8;
     let byte = |pair: &[u8]| pair.iter().fold(0, |byte, next| byte << 4 | digit(next));
@@ -81,10 +81,10 @@ mod tests {
 
     use super::*;
 
-    /// Any text, with what means something to a parser more often than by chance.
+    /// Arbitrary text, biased toward characters that are special in SQL.
     const TEXT: &str = r#"(?s)(['"\\{},;$]|--|/\*|\\x2|NULL|E'|[a-f0-9]|.){0,12}"#;
 
-    /// Reads one literal as the server does, and returns the rest. Refuses what a setting could make it read otherwise.
+    /// Parses one literal as the server does, and returns the rest. Panics if a setting could change its meaning.
     fn read(sql: &str) -> (Option<String>, &str) {
         if let Some(rest) = sql.strip_prefix("NULL") {
             return (None, rest);

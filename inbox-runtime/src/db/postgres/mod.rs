@@ -1,6 +1,6 @@
 //! PostgreSQL 13 and later.
 //!
-//! Under backlog a message costs one round trip besides those of its handler:
+//! When there is a backlog, a message costs one round trip in addition to its handler's:
 //!
 //! ```sql
 //! RESET ROLE; EXECUTE inbox_fence(..); COMMIT;          -- commit.rs: the previous message
@@ -10,7 +10,7 @@
 //! EXECUTE inbox_claim(..); EXECUTE inbox_history(..)    -- claim.rs
 //! ```
 //!
-//! `sql/postgres` has the SQL behind each EXECUTE; `pipeline.rs` and `literals.rs` put the text together.
+//! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.
 
 mod claim;
 mod commit;

@@ -10,24 +10,23 @@ use super::interrupt::Interrupt;
 use super::prepared::Prepared;
 use crate::db::driver::{QueryResults, Row, garbled};
 
-/// What is known of a session.
 #[derive(Debug)]
 pub(crate) struct State {
-    /// Whether a transaction may be open. The driver does not know: it counts one from checkout to release.
+    /// Whether a transaction may be open. The driver cannot tell, because it counts one from checkout to release.
     pub(super) is_open: bool,
-    /// Whether no transaction has begun since the last clean-up.
+    /// Whether no transaction has begun since the last cleanup.
     pub(super) is_clean: bool,
-    /// Whether its last transaction was a lease, whose settings it still has.
+    /// Whether the session still has the settings from its last lease.
     pub(super) is_set_for_leases: bool,
     pub(super) sent_commit: bool,
-    /// Where the claims of the open transaction are, each followed by a space.
+    /// The ctids of the open transaction's claims, each followed by a space.
     pub(super) ctids: String,
     pub(super) prepared: Vec<Prepared>,
-    /// Ends the names of the prepared statements, so that finding one proves that this is the same server session.
+    /// A random suffix for prepared statement names. Finding such a name proves that the server session is the same.
     suffix: u32,
     pub(super) planned_at: Instant,
     pub(super) claims_since_planned: u32,
-    /// `None` where closing the connection ends its statement.
+    /// This is `None` if closing the connection already cancels its statement.
     pub(super) interrupt: Option<Interrupt>,
 }
 
@@ -47,8 +46,8 @@ impl State {
         }
     }
 
-    /// Notes the transaction to end if the session is dropped. `None` before each COMMIT: one that is ended while it
-    /// waits for a standby would be visible, but not replicated.
+    /// Sets the transaction to end if the session is dropped. Pass `None` before each COMMIT, because a commit that is
+    /// interrupted while it waits for a standby would be visible, but not replicated.
     pub(super) fn set_interruptible(&mut self, mark: Option<&str>) {
         if let Some(interrupt) = &mut self.interrupt {
             mark.unwrap_or_default().clone_into(&mut interrupt.mark);
@@ -61,7 +60,7 @@ impl State {
     }
 }
 
-/// The text of one round trip. It counts its statements, so that an error can be traced to one of them.
+/// The SQL of one round trip. It counts its statements, so that an error can be traced to one of them.
 pub(super) struct Pipeline<'s> {
     pub(super) statements: &'s Statements,
     pub(super) state: &'s mut State,
@@ -74,7 +73,7 @@ pub(super) struct Pipeline<'s> {
 impl<'s> Pipeline<'s> {
     pub(super) fn new(statements: &'s Statements, state: &'s mut State) -> Self {
         if statements.behind_pooler && !state.is_open {
-            // This text may reach another session of the server.
+            // This round trip may reach a different server session.
             *state = State::new(state.interrupt.take());
         }
         Self {
@@ -86,7 +85,7 @@ impl<'s> Pipeline<'s> {
         }
     }
 
-    /// Adds one statement. Returns how many have completed when this one has.
+    /// Adds one statement, and returns its position, starting at 1.
     pub(super) fn push(&mut self, statement: impl Display) -> usize {
         let separator = if self.length == 0 { "" } else { "; " };
         // Writing to a string cannot fail.
@@ -117,7 +116,7 @@ impl<'s> Pipeline<'s> {
         }
     }
 
-    /// Adds an EXECUTE, after its PREPARE if need be.
+    /// Adds an EXECUTE, preceded by its PREPARE if necessary.
     pub(super) fn execute(&mut self, statement: Prepared, arguments: impl Display) -> usize {
         self.prepare(statement);
         let name = self.state.name_of(statement);
@@ -128,7 +127,7 @@ impl<'s> Pipeline<'s> {
         self.text
     }
 
-    /// Sends the text, for a caller to whom it matters which statement failed.
+    /// Sends the statements, and returns results that show which one failed.
     pub(super) async fn send(self, conn: &mut PgConnection) -> QueryResults<Postgres> {
         let results = QueryResults::to(conn, self.text).await;
         for (position, statement) in self.preparing {
@@ -140,7 +139,7 @@ impl<'s> Pipeline<'s> {
         results
     }
 
-    /// Sends the text; fails unless exactly its statements complete.
+    /// Sends the statements, and fails unless exactly that many complete.
     pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<Vec<Row<Postgres>>> {
         let length = self.length;
         let results = self.send(conn).await;
@@ -151,7 +150,7 @@ impl<'s> Pipeline<'s> {
     }
 }
 
-/// The one text of a row of ours; empty for a row of another shape.
+/// Returns the single text column of a pipeline row, or an empty string for a row of another shape.
 pub(super) fn text_of(row: &Row<Postgres>) -> &str {
     row.0.try_get(0).unwrap_or_default()
 }

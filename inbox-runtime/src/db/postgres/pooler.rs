@@ -1,4 +1,4 @@
-//! Detects poolers that give each transaction another session of the server, as PgBouncer does in transaction mode.
+//! Detects poolers that give each transaction a different server session, as PgBouncer does in transaction mode.
 
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
@@ -6,34 +6,34 @@ use crate::db::driver::{one_row, run};
 use crate::db::guard::ConnectionGuard;
 use crate::db::inspect::Finding;
 
-/// How many transactions may pass before one gets a session that was seen before.
+/// The maximum number of transactions to run while waiting to get the same session twice.
 const TRIES: usize = 10;
 
-/// Fails unless the connection is of the kind that was configured: all else would work by accident, or fail obscurely.
+/// Fails unless the connection matches the pooler setting. A mismatch would work by accident or fail obscurely.
 pub(super) async fn check(conn: &mut PgConnection, behind_pooler: bool) -> sqlx::Result<()> {
     let wrong = match (keeps_settings(conn).await?, behind_pooler) {
         (true, false) | (false, true) => return Ok(()),
         (false, false) => Finding::SHARED_SESSIONS,
         (true, true) => {
-            "behind_transaction_pooler(): what one transaction set is still there in the next. If a pooler in \
-             transaction mode stands between, it must reset its sessions (PgBouncer: server_reset_query = DISCARD ALL \
-             and server_reset_query_always = 1); if not, remove it"
+            "behind_transaction_pooler(): a setting from one transaction was still present in the next. If you use a \
+             pooler in transaction mode, it must reset its sessions (PgBouncer: server_reset_query = DISCARD ALL and \
+             server_reset_query_always = 1). Otherwise, remove this option"
         }
     };
     Err(sqlx::Error::Configuration(wrong.into()))
 }
 
-/// Finds a statement cache, on a connection that has run a statement with parameters.
+/// Reports an enabled statement cache. The connection must already have run a statement with parameters.
 pub(super) fn cache_finding(conn: &PgConnection) -> Option<Finding> {
     (conn.cached_statements_size() > 0).then(|| {
         Finding::problem(
-            "behind_transaction_pooler(): the driver keeps prepared statements that the next transaction does not find; \
-             give the pool's options `.statement_cache_capacity(0)`",
+            "behind_transaction_pooler(): the driver caches prepared statements, which the next transaction will not \
+             find; set `.statement_cache_capacity(0)` in the pool's connect options",
         )
     })
 }
 
-/// Whether a session of the server still has a setting when a later transaction gets it.
+/// Returns `true` if a server session keeps a setting from one transaction to the next.
 async fn keeps_settings(conn: &mut PgConnection) -> sqlx::Result<bool> {
     let value = fastrand::u64(..);
     let probe = format!(
@@ -53,18 +53,18 @@ async fn keeps_settings(conn: &mut PgConnection) -> sqlx::Result<bool> {
     Ok(false)
 }
 
-/// Whether one connection gets the session of another, or loses its own.
+/// Returns `true` if a connection gets another connection's server session, or loses its own.
 pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
     if pool.options().get_max_connections() < 2 {
         return Ok(false);
     }
     let mut one = pool.acquire().await?;
-    // The application may have all the others.
+    // The application may be using all other connections.
     let Ok(mut other) = pool.acquire().await.map(ConnectionGuard::new) else {
         return Ok(false);
     };
     let own = session_of(&mut one).await?;
-    // More than once, for a pooler that gives its sessions out in turn.
+    // Try several times, in case the pooler assigns sessions round-robin.
     for _ in 0..3 {
         let mut holding = other.conn.begin().await?;
         let held = session_of(&mut holding).await?;

@@ -1,4 +1,4 @@
-//! A batch of the purge on PostgreSQL: one statement, under an advisory lock of its transaction.
+//! A purge batch on PostgreSQL, which is one statement under a transaction-level advisory lock.
 
 use sha2::{Digest as _, Sha256};
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
@@ -17,7 +17,7 @@ impl Purging for Postgres {
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
         let mut tx = conn.begin_with(AssertSqlSafe(begin())).await?;
-        // Behind a pooler a lock of the session would leak.
+        // A session-level lock would leak behind a pooler.
         let lock = format!(
             "SELECT pg_try_advisory_xact_lock({})::int",
             lock_key(&statements.tables.processed)
@@ -27,7 +27,7 @@ impl Purging for Postgres {
             return Ok(Purged::Elsewhere);
         }
         let (table, time) = batch.rows.table_and_time(&statements.tables);
-        // The DELETE checks the time again, for rows that changed meanwhile; `+ interval '0'` keeps it off the index.
+        // The DELETE checks the time again in case a row has changed. `+ interval '0'` prevents use of the time index.
         let row = Query::<Self>::new(format!(
             "WITH examined AS MATERIALIZED ( \
                  SELECT ctid AS place, {time} AS at, {is_needed} AS is_needed FROM {table} AS old \
@@ -58,7 +58,7 @@ impl Purging for Postgres {
     }
 }
 
-/// The plan must not depend on statistics, which may be missing. A commit that a crash loses only leaves old rows.
+/// The plan must not depend on statistics, which may be missing. Losing this commit in a crash only leaves old rows.
 fn begin() -> String {
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; \
@@ -71,7 +71,7 @@ fn begin() -> String {
     )
 }
 
-/// The advisory lock of whoever purges these tables.
+/// Returns the key of the advisory lock for purging these tables.
 fn lock_key(processed: &str) -> i64 {
     let digest = Sha256::digest(format!("inbox purge {processed}"));
     digest

@@ -5,7 +5,7 @@ use sqlx::{PgConnection, Postgres};
 use crate::db::driver::Query;
 use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
-/// Fence and purge find rows by `ctid`, which is unique only within one plain table.
+/// The fence and the purge find rows by `ctid`, which is unique only within one plain table.
 const TABLE: &str = "
     SELECT c.oid::bigint,
         CASE WHEN relkind = 'p' THEN 'partitioned'
@@ -13,14 +13,15 @@ const TABLE: &str = "
             WHEN relkind = 'f' THEN 'a foreign table'
             WHEN relispartition THEN 'a partition'
             WHEN relpersistence = 't' THEN 'temporary'
-            WHEN EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) THEN 'one that others inherit from' END,
+            WHEN EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) THEN 'inherited by other tables' END,
         EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c')::int,
         (SELECT string_agg(privilege, ' ') FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) AS privilege
             WHERE NOT has_table_privilege(c.oid, privilege))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE nspname = $1 AND relname = $2 AND relkind IN ('r', 'p', 'v', 'm', 'f')";
 
-/// Row-level security hides nothing if one of the user's policies allows everything and none restricts. Role 0 is PUBLIC.
+/// Row-level security is harmless if one of the user's policies allows everything and none is restrictive. Role 0 is
+/// PUBLIC.
 const FLAWS: &str = "
     SELECT format('is unlogged: a crash of the server empties it; run `ALTER TABLE %s SET LOGGED`', oid::regclass)
         FROM pg_class WHERE oid = $1::oid AND relpersistence = 'u'
@@ -42,7 +43,7 @@ const COLUMNS: &str = "
     FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
     WHERE attrelid = $1::oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
-/// ON CONFLICT refuses a deferrable key, even beside one that is not.
+/// ON CONFLICT rejects a deferrable key, even if there is also an immediate one.
 const INDEXES: &str = "
     SELECT relname::text, (indisunique OR indisexclusion)::int,
         CASE WHEN NOT indisvalid THEN 'is invalid' WHEN indpred IS NOT NULL THEN 'covers only some rows' END,

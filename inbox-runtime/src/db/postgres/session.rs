@@ -1,6 +1,7 @@
-//! PostgreSQL's rule for sessions: the text that begins a transaction first cleans up after the previous one.
+//! Sessions on PostgreSQL. The round trip that begins a transaction first cleans up after the previous one.
 //!
-//! A handler's ROLLBACK undoes that clean-up, so the text that ends a transaction also leaves the session read-only.
+//! A handler's ROLLBACK undoes that cleanup, so the round trip that ends a transaction also makes the session
+//! read-only.
 
 use futures_util::future::BoxFuture;
 use sqlx::{PgConnection, PgPool, Postgres};
@@ -12,13 +13,13 @@ use super::prepared::Prepared;
 use crate::db::driver::{begin_counted, check_depth, garbled, unwind_to};
 use crate::db::session::{Sessions, TransactionOptions};
 
-/// Begins a transaction in which each statement sees all that is committed, whatever the database's default is.
+/// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// With settings and advisory locks, this is DISCARD ALL without the loss of prepared statements and plans.
+/// Together with resetting settings and advisory locks, this is DISCARD ALL but keeps prepared statements and plans.
 const DROP_LEFTOVERS: [&str; 3] = ["CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"];
 
-/// Our transactions say READ WRITE, which would also overrule an administrator who has frozen the database.
+/// Fails if an administrator has made the database read-only, which the inbox's BEGIN READ WRITE would override.
 const UNLESS_FROZEN: &str = "DO $$ BEGIN IF current_setting('transaction_read_only')::bool THEN \
     RAISE read_only_sql_transaction USING MESSAGE = 'the database is read-only'; END IF; END $$";
 
@@ -38,7 +39,7 @@ impl Sessions for Postgres {
         let mut pipeline = Pipeline::new(statements, &mut state);
         pipeline.push(UNLESS_FROZEN);
         push_begin(&mut pipeline, "BEGIN", statements.worker_settings);
-        // The driver counts a transaction only if one stays open. Our next text ends it.
+        // The driver counts a transaction only if one stays open. The next round trip ends it.
         pipeline.extend(["COMMIT", BEGIN_TO_READ]);
         begin_counted::<Self>(conn, pipeline.into_text()).await?;
         state.is_clean = true;
@@ -70,7 +71,7 @@ impl Sessions for Postgres {
         state: &mut State,
     ) -> sqlx::Result<()> {
         check_depth::<Self>(conn)?;
-        // A pooler has reset the session, and given it to somebody else.
+        // Behind a pooler, the session has already been reset and reassigned.
         if state.is_clean || state.is_set_for_leases || state.is_open || statements.behind_pooler {
             return Ok(());
         }
@@ -130,7 +131,7 @@ impl Sessions for Postgres {
         }
         let mut pipeline = between_transactions(conn, statements, state)?;
         pipeline.set(&[READ_ONLY]);
-        // The handler may have left an answer unread, or dropped the prepared statements.
+        // The handler may have left a response unread, or dropped the prepared statements.
         let has_prepared = pipeline.state.prepared.contains(&Prepared::Fence);
         let if_intact = has_prepared.then(|| if_same_session(pipeline.state));
         pipeline.push(format_args!(
@@ -154,7 +155,7 @@ impl Sessions for Postgres {
     }
 }
 
-/// Starts a text that runs outside any transaction: one that is open is rolled back first.
+/// Starts a pipeline that runs outside any transaction. It first rolls back an open one.
 pub(super) fn between_transactions<'s>(
     conn: &PgConnection,
     statements: &'s Statements,
@@ -168,21 +169,22 @@ pub(super) fn between_transactions<'s>(
     Ok(pipeline)
 }
 
-/// Adds `begin`, and around it the clean-up with `settings`, unless an idle worker has done that already.
+/// Adds `begin`, surrounded by the cleanup and `settings` unless the session was already cleaned while idle.
 pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str, settings: &[Setting]) {
     pipeline.state.is_open = true;
     pipeline.state.is_set_for_leases = false;
     if std::mem::take(&mut pipeline.state.is_clean) {
         return pipeline.extend(begin.split("; "));
     }
-    // RESET ALL would undo the SET LOCALs of `begin`; DISCARD takes a snapshot, which fixes the isolation level.
+    // The order matters. RESET ALL would undo the SET LOCALs in `begin`, and DISCARD takes a snapshot, after which the
+    // isolation level cannot change.
     pipeline.extend(&pipeline.statements.restore_settings);
     pipeline.set(settings);
     pipeline.extend(begin.split("; "));
     pipeline.extend(DROP_LEFTOVERS);
 }
 
-/// Adds the clean-up where no transaction follows.
+/// Adds the cleanup for when no transaction follows.
 fn push_clean_up(pipeline: &mut Pipeline<'_>, settings: &[Setting]) {
     pipeline.extend(&pipeline.statements.restore_settings);
     pipeline.set(settings);
@@ -190,7 +192,7 @@ fn push_clean_up(pipeline: &mut Pipeline<'_>, settings: &[Setting]) {
     pipeline.extend(DROP_LEFTOVERS);
 }
 
-/// Ends a SELECT so that it returns a row only on the server session that has our prepared statements.
+/// Returns a FROM clause that yields a row only on the server session that has the inbox's prepared statements.
 pub(super) fn if_same_session(state: &State) -> String {
     let fence = state.name_of(Prepared::Fence);
     format!("FROM pg_prepared_statements WHERE name = '{fence}'")

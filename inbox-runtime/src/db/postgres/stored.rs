@@ -1,4 +1,4 @@
-//! Stored messages on PostgreSQL: a lease is one round trip, and so is the search for many heads.
+//! Stored messages on PostgreSQL. Leasing takes one round trip, and so does finding the heads of many keys.
 
 use inbox_core::__private::channel;
 use inbox_core::TableKind;
@@ -18,7 +18,7 @@ use crate::db::stored::order::{Advancing, select_head};
 use crate::db::stored::receipt::Storing;
 use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredKey, StoredRows};
 
-/// They stay until another kind of transaction begins, so that the next lease is one statement.
+/// These settings stay until another kind of transaction begins, so that the next lease is a single statement.
 const LEASE_SETTINGS: &[Setting] = &[
     ("default_transaction_read_only", "off"),
     ("default_transaction_isolation", "'read committed'"),
@@ -28,7 +28,7 @@ const LEASE_SETTINGS: &[Setting] = &[
     ("enable_sort", "off"),
     ("jit", "off"),
     ("plan_cache_mode", "force_generic_plan"),
-    // If a crash takes the lease back, its token fits nothing any more.
+    // Losing a lease in a crash is safe, because its token then matches no row.
     ("synchronous_commit", "off"),
     ("lock_timeout", "500"),
     ("bytea_output", "hex"),
@@ -124,7 +124,7 @@ impl Notifying for Postgres {
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false);
         let stored = channel(&statements.tables.messages);
-        // Without its schema, which an application's transaction does not know.
+        // This name has no schema, because an application's transaction does not know it.
         let outbox = channel(statements.tables.plain.name(TableKind::Outbox));
         listener.listen_all([&*stored, &*outbox]).await?;
         on_notification(Notification::Listening);

@@ -1,28 +1,28 @@
-//! A table as its database describes it.
+//! A table's actual shape, read from the database's catalog.
 
 use super::expected::Content;
 use crate::db::dialect::Dialect;
 use crate::db::driver::Row;
 
-/// How a database describes its tables, and what its types can hold.
+/// Reads a database's catalog, and knows which values its types can store.
 pub(crate) trait Catalog: Dialect {
     /// Whether a claim stores the number of its transaction.
     const CLAIMS_HAVE_NONCE: bool = false;
 
-    /// Returns `None` if nothing has that name, and `Err` with its kind ("a view") if it is not a plain table.
+    /// Returns `None` if the name does not exist, and `Err` with its kind ("a view") if it is not a plain table.
     fn describe(
         conn: &mut Self::Connection,
         schema: &str,
         name: &str,
     ) -> impl Future<Output = sqlx::Result<Option<Result<Table, String>>>> + Send;
 
-    /// Whether the column's type gives all such content back unchanged.
+    /// Returns `true` if the column's type stores all such content unchanged.
     fn holds(column: &Column, content: Content) -> bool;
 
-    /// A type that does.
+    /// Returns a suitable type for the content.
     fn type_for(content: Content) -> String;
 
-    /// Whether a default, in lower case, is the current time whatever the session's time zone.
+    /// Returns `true` if a lowercased default is the current time, regardless of the session's time zone.
     fn is_now(default: &str) -> bool;
 }
 
@@ -30,29 +30,29 @@ pub(crate) trait Catalog: Dialect {
 pub(crate) struct Table {
     pub(crate) columns: Vec<Column>,
     pub(crate) indexes: Vec<Index>,
-    /// Whether a foreign key deletes its rows with those of another table.
+    /// Whether it has a foreign key with ON DELETE CASCADE.
     pub(crate) cascades: bool,
     /// The privileges that the session lacks.
     pub(crate) denied: Vec<String>,
-    /// What only this database can get wrong: ends of sentences that begin with the table's name.
+    /// Database-specific problems. Each completes a sentence that starts with the table's name.
     pub(crate) flaws: Vec<String>,
 }
 
 pub(crate) struct Column {
     pub(crate) name: String,
     pub(crate) type_name: String,
-    /// The longest value, where the type has a limit.
+    /// The maximum length, if the type has one.
     length: Option<i64>,
-    /// Its collation, if that takes different texts for equal.
+    /// The collation, if it treats different strings as equal.
     pub(crate) loose_collation: Option<String>,
     pub(super) is_nullable: bool,
     pub(super) default: Option<String>,
-    /// Whether the database numbers the rows in it.
+    /// Whether the column is auto-incrementing.
     pub(super) is_serial: bool,
 }
 
 impl Column {
-    /// Reads a row that has the fields in their order.
+    /// Reads a row whose columns are in the order of the fields.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         let default = row.optional_text(5)?;
         Ok(Self {
@@ -66,7 +66,7 @@ impl Column {
         })
     }
 
-    /// The first word of its type.
+    /// Returns the first word of the type.
     pub(crate) fn family(&self) -> &str {
         self.type_name.split(['(', ' ']).next().unwrap_or_default()
     }
@@ -76,14 +76,14 @@ impl Column {
         length.is_none_or(|length| length >= bytes)
     }
 
-    /// Whether the database gives each row another value.
+    /// Returns `true` if the database generates a unique value for each row.
     pub(super) fn never_repeats(&self) -> bool {
         let is_uuid = |default: &String| default.contains("uuid") && default.contains("()");
         self.is_serial || self.default.as_ref().is_some_and(is_uuid)
     }
 }
 
-/// A literal without the quotes and the cast that some catalogs add.
+/// Strips the quotes and the cast that some catalogs add to a literal.
 pub(super) fn bare(literal: &str) -> &str {
     let value = literal.split("::").next().unwrap_or_default();
     value.trim_matches('\'')
@@ -92,16 +92,16 @@ pub(super) fn bare(literal: &str) -> &str {
 pub(crate) struct Index {
     pub(super) name: String,
     pub(super) is_unique: bool,
-    /// Why it lets some duplicates pass. That does no harm beside a key that does not.
+    /// Why the index lets some duplicates through. This is harmless if another key rejects them.
     pub(super) gap: Option<String>,
-    /// Why it does harm even then.
+    /// Why the index is harmful even if there is another key.
     pub(super) defect: Option<String>,
-    /// A column's name where the index compares it as the column does, else what it makes of it.
+    /// The indexed columns by name. An expression, a prefix or a different collation appears as its description.
     pub(crate) parts: Vec<String>,
 }
 
 impl Index {
-    /// Reads rows that have the fields in their order, one row for each part, sorted by index.
+    /// Reads one row per index part, sorted by index. The columns are in the order of the fields.
     pub(in crate::db) fn read_all<Db: Dialect>(rows: &[Row<Db>]) -> sqlx::Result<Vec<Self>> {
         let mut indexes = Vec::<Self>::new();
         for row in rows {

@@ -1,4 +1,4 @@
-//! Puts each difference between a table and what is needed of it into one sentence.
+//! Reports each difference between a table's actual and required shape as one sentence.
 
 use inbox_core::Tables;
 
@@ -22,8 +22,7 @@ pub(crate) async fn check_tables<Db: Catalog>(
                 continue;
             }
             Some(Err(kind)) => vec![format!(
-                "is {kind}: the inbox relies on the keys and rows of one plain table; make it one, or name one with \
-                 `.tables(..)`"
+                "is {kind}, but the inbox needs a plain table; convert it, or choose another table with `.tables(..)`"
             )],
             Some(Ok(table)) => {
                 findings.extend(
@@ -84,7 +83,7 @@ fn problems<Db: Catalog>(expected: &ExpectedTable<'_>, table: &Table) -> Vec<Str
     }
     if table.cascades {
         problems.push(
-            "has a foreign key with ON DELETE CASCADE: its rows could go while they are needed; drop that key"
+            "has a foreign key with ON DELETE CASCADE, which could delete rows that are still needed; drop that key"
                 .to_owned(),
         );
     }
@@ -92,7 +91,7 @@ fn problems<Db: Catalog>(expected: &ExpectedTable<'_>, table: &Table) -> Vec<Str
     denied.retain(|privilege| expected.privileges.contains(&privilege.as_str()));
     if !denied.is_empty() {
         problems.push(format!(
-            "refuses statements of the pool's user; grant {} on it",
+            "lacks privileges for the pool's user; grant {} on it",
             denied.join(", ")
         ));
     }
@@ -103,15 +102,15 @@ fn wrong_type<Db: Catalog>(column: &Column, content: Content) -> Option<String> 
     let right = Db::type_for(content);
     if !Db::holds(column, content) {
         return Some(format!(
-            "of the type {}: it would refuse, cut or change some values; make it {right}",
+            "of type {}, which would reject, truncate or change some values; make it {right}",
             column.type_name
         ));
     }
     let collation = column.loose_collation.as_ref()?;
     matches!(content, Content::Id(_)).then(|| {
         format!(
-            "with the collation {collation}: values that differ in case, accents or trailing spaces could be taken \
-             for the same; make it {right}"
+            "with the collation {collation}: values that differ in case, accents or trailing spaces could compare as \
+             equal; make it {right}"
         )
     })
 }
@@ -121,13 +120,13 @@ fn wrongly_filled<Db: Catalog>(column: &Column, filled: Filled) -> Option<String
     let remedy = match filled {
         Filled::WithSerial if !column.is_serial => {
             return Some(
-                "that does not number the rows by itself; declare it as the migrations do"
+                "that does not auto-increment; declare it as the migrations do"
                     .to_owned(),
             );
         }
         Filled::Sometimes if !column.is_nullable => {
             return Some(
-                "that is NOT NULL: not every row has a value for it; allow NULL".to_owned(),
+                "that is NOT NULL, but some rows have no value for it; allow NULL".to_owned(),
             );
         }
         Filled::Sometimes if default.is_some() => "drop the default".to_owned(),
@@ -148,7 +147,7 @@ fn wrongly_filled<Db: Catalog>(column: &Column, filled: Filled) -> Option<String
     ))
 }
 
-/// Of a column that somebody added.
+/// Checks a column that the user added.
 fn never_filled(column: &Column) -> Option<String> {
     (!column.is_nullable && column.default.is_none() && !column.is_serial).then(|| {
         "that is NOT NULL, and that the inbox does not write; give it a default, or allow NULL"
@@ -156,7 +155,7 @@ fn never_filled(column: &Column) -> Option<String> {
     })
 }
 
-/// Rows must conflict if they are the same by a key of ours, and only then.
+/// Checks that two rows conflict if and only if they have the same value for an expected key.
 fn wrong_keys(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
     let mut found: Vec<_> = table
         .indexes
@@ -176,11 +175,11 @@ fn wrong_keys(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
         }
         let is_meant = |index: &&Index| key.iter().any(|column| index.has(column));
         let remedy = match found.iter().position(is_meant).map(|at| found.remove(at)) {
-            Some(index) => format!("add one in place of {}", described(index)),
+            Some(index) => format!("add one to replace {}", described(index)),
             None => "add one, as its primary key if it has none".to_owned(),
         };
         problems.push(format!(
-            "has no unique key on ({}): nothing else tells a duplicate from a new row; {remedy}",
+            "has no unique key on ({}), which is needed to detect duplicates; {remedy}",
             key.join(", ")
         ));
     }
@@ -192,7 +191,7 @@ fn wrong_keys(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
                 .any(|column| column.never_repeats() && index.has(&column.name));
         if !is_implied || index.defect.is_some() {
             problems.push(format!(
-                "has {}: it could refuse a new row, or take it for a duplicate; drop it",
+                "has {}, which could reject a new row or treat it as a duplicate; drop it",
                 described(index)
             ));
         }
@@ -215,6 +214,6 @@ fn slow_purge(expected: &ExpectedTable<'_>, table: &Table) -> Option<String> {
     let serves =
         |index: &Index| index.gap.is_none() && index.parts.first().is_some_and(|part| part == time);
     (!table.indexes.iter().any(serves)).then(|| {
-        format!("has no index on ({time}): each batch of the purge reads all of it; create one")
+        format!("has no index on ({time}), so each purge batch scans the whole table; create one")
     })
 }

@@ -1,4 +1,4 @@
-//! What the statements rely on in each table. The migrations are one way to meet it.
+//! The shape that the statements require of each table. The migrations are one way to create it.
 
 use Content::{Bytes, Id, Integer, Text, Time};
 use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
@@ -7,15 +7,15 @@ use inbox_core::{ConsumerName, MAX_ID_BYTES, TableKind, Tables};
 
 use crate::db::dead_letter::FailureText;
 
-/// What a column must give back unchanged. Sizes are bytes.
+/// The values that a column must store unchanged. Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// Text that equals no other text.
+    /// Text that must be compared exactly.
     Id(usize),
     Text(usize),
     Bytes(usize),
     Integer(usize),
-    /// A moment that is the same in every time zone.
+    /// A point in time that does not depend on the time zone.
     Time,
 }
 
@@ -23,9 +23,9 @@ pub(crate) enum Content {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Filled {
     Always,
-    /// It is NULL otherwise.
+    /// The column is NULL unless the inbox writes it.
     Sometimes,
-    /// With this literal.
+    /// The column must have this literal as its default.
     ByDefault(&'static str),
     WithNow,
     WithSerial,
@@ -40,7 +40,7 @@ pub(super) struct ExpectedTable<'a> {
     pub(super) keys: &'static [&'static [&'static str]],
     /// The column by which the purge finds rows.
     pub(super) expires_by: Option<&'static str>,
-    /// Those of a running inbox; an operator's acts need more.
+    /// The privileges that a running inbox needs. Operator actions need more.
     pub(super) privileges: &'static [&'static str],
 }
 

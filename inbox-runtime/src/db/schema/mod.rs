@@ -1,4 +1,4 @@
-//! Compares the tables as they are with what the promise needs of them, whoever made them.
+//! Checks that the actual tables can uphold the guarantee, whether or not the migrations created them.
 
 mod actual;
 mod compare;

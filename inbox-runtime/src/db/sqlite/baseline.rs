@@ -1,4 +1,4 @@
-//! A connection as the pool handed it out, and the clean-up that leads back there.
+//! Records a connection's state at checkout, and restores it after a handler.
 
 use inbox_core::__private::Backend as _;
 use sqlx::{Sqlite, SqliteConnection};
@@ -15,7 +15,7 @@ macro_rules! settings {
     };
 }
 
-/// Sums up the attached databases, whether LIKE tells cases apart, and every setting that belongs to the connection.
+/// Selects a summary of the attached databases, the case sensitivity of LIKE, and all per-connection settings.
 const SETTINGS: &str = settings!(
     "analysis_limit" "automatic_index" "cache_size" "cache_spill" "cell_size_check" "checkpoint_fullfsync"
     "count_changes" "empty_result_callbacks" "foreign_keys" "full_column_names" "fullfsync"
@@ -50,7 +50,7 @@ impl Baseline {
         !self.temporary.is_empty()
     }
 
-    /// Drops new temporary objects, and returns whether the connection is then as it was.
+    /// Drops new temporary objects. Returns `true` if the connection then matches the baseline.
     pub(super) async fn restore(&self, conn: &mut SqliteConnection) -> sqlx::Result<bool> {
         let mut found = Self::read(conn).await?;
         if found.temporary != self.temporary {
@@ -67,7 +67,7 @@ impl Baseline {
     }
 }
 
-/// Temporary tables, views and triggers. Indexes and SQLite's own tables go with them.
+/// Lists temporary tables, views and triggers. Indexes and SQLite's internal tables are dropped along with them.
 async fn temporary(conn: &mut SqliteConnection) -> sqlx::Result<Vec<TemporaryObject>> {
     sqlx::query_as(
         "SELECT type, name, sql FROM temp.sqlite_schema \

@@ -1,4 +1,4 @@
-//! Claims on SQLite: with one writer nothing races, so the insert itself returns the messages' history.
+//! Claims on SQLite. With a single writer there are no races, so the insert also returns the messages' history.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -30,7 +30,8 @@ impl Claiming for Sqlite {
                 state.schema_version = row.optional_integer(6)?;
             }
         }
-        // SQLite prepares anew in silence, but the driver keeps the old columns: it would panic, or mix them up.
+        // After a schema change SQLite silently prepares statements again, but the driver keeps the old columns. It
+        // would then panic or mix them up.
         if state.schema_version != known_version {
             conn.clear_cached_statements().await?;
         }
@@ -107,7 +108,7 @@ pub(super) async fn select(
     Ok(rows)
 }
 
-/// Splits rows into chunks of a few sizes, so that the statements for all of them stay prepared.
+/// Splits rows into chunks of a few fixed sizes, so that all resulting statements fit into the driver's cache.
 fn chunks<T>(mut rows: &[T]) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         [64, 16, 4, 1]

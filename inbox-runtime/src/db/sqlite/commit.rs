@@ -1,4 +1,4 @@
-//! The fence on SQLite: the claims are there, and so is the savepoint that was set with BEGIN.
+//! The fence on SQLite checks that the claims exist, and that the savepoint from BEGIN still does.
 
 use inbox_core::__private::{Backend as _, ErrorClass};
 use sqlx::{Sqlite, SqliteConnection};
@@ -45,7 +45,7 @@ impl Committing for Sqlite {
         state.sent_commit = true;
         let outcome = match Self::commit(conn, statements, state).await {
             Ok(()) => CommitOutcome::Committed,
-            // Somebody reads the file, which is not the message's fault.
+            // A reader is blocking the file, which is not the message's fault.
             Err(error) if Self::classify(&error) == ErrorClass::Transient => {
                 CommitOutcome::Failed(error)
             }
@@ -90,7 +90,7 @@ async fn fence(
     if count != keys.len() {
         return Err(CommitOutcome::Gone);
     }
-    // Only after an answer: until then the rollback of a dropped savepoint may be under way.
+    // Check this only after a response. Until then, the rollback of a dropped savepoint may be in flight.
     if let Some(depth) = uneven_depth::<Sqlite>(conn) {
         return Err(CommitOutcome::Uneven(depth));
     }
@@ -103,7 +103,7 @@ async fn fence(
     })
 }
 
-/// A statement between fence and COMMIT failed.
+/// Classifies the failure of a statement between the fence and COMMIT.
 fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
     match result_code(&error) {
         // The claim could be written, so it was the handler that set `query_only`.

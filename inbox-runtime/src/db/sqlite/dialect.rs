@@ -1,7 +1,7 @@
-//! SQLite's spelling; times are ISO 8601 texts with milliseconds.
+//! SQLite's SQL dialect. Times are ISO 8601 strings with milliseconds.
 //!
-//! People write times in other forms, which sort differently. So the order of the texts only finds candidates in an
-//! index, and what SQLite reads in a text decides.
+//! A time that was edited manually may have another format, which sorts differently. String comparison therefore only
+//! finds candidates in an index, and the parsed time decides.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ templates! {
     }
 }
 
-/// The tables, and how long a worker waits for the file.
+/// The table names, the statements, and how long a worker waits for the write lock.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(super) tables: TableNames,
@@ -63,7 +63,7 @@ impl Dialect for Sqlite {
     }
 
     fn is_reached(column: &str, moment: &str) -> String {
-        // What is no time is not waited for.
+        // A value that is not a valid time counts as reached.
         format!(
             "{column} <= {moment} AND (julianday({column}, 'auto') > julianday({moment})) IS NOT TRUE"
         )

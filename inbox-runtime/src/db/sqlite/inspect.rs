@@ -1,4 +1,4 @@
-//! Checks SQLite's file, tables and settings at start-up, as a connection of the pool sees them.
+//! Checks SQLite's file, tables and settings at startup, as a pooled connection sees them.
 
 use inbox_core::Tables;
 use sqlx::{Sqlite, SqliteConnection};
@@ -33,14 +33,14 @@ pub(super) async fn inspect(
             .await?;
     if file.is_none_or(|file| file.is_empty()) {
         findings.push(Finding::problem(
-            "the SQLite database is in memory: it is gone with its connection and not shared between the pool's \
-             connections; open a file, for example `sqlite://inbox.db?mode=rwc`",
+            "the SQLite database is in memory, so the pool's connections do not share it and it is lost when they \
+             close; open a file, for example `sqlite://inbox.db?mode=rwc`",
             ));
     }
     findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
     check_settings(conn, &mut findings).await?;
     let names = TableNames::new::<Sqlite>(tables, "main");
-    // RETURNING knows the new row by its table's name alone, without the schema.
+    // RETURNING can refer to the new row only by the unqualified table name.
     let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
     let files = SqlFiles::new(SQL_FILES, &names).with("new_claim", new_claim);
     Ok(Inspection {
@@ -65,7 +65,7 @@ async fn check_settings(
         .await?;
     if journal == "off" {
         findings.push(Finding::problem(
-            "journal_mode = off: what a handler that failed did is not rolled back; set it to wal",
+            "journal_mode = off: a failed handler's changes cannot be rolled back; set it to wal",
         ));
     }
     if journal == "memory" {
@@ -78,8 +78,7 @@ async fn check_settings(
         .await?;
     if locking == "exclusive" {
         findings.push(Finding::problem(
-            "locking_mode = exclusive: one connection of the pool would keep all others from the file; set it to \
-             normal",
+            "locking_mode = exclusive: one connection would lock all others out of the file; set it to normal",
             ));
     }
     let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
@@ -88,12 +87,12 @@ async fn check_settings(
     if synchronous < 2 {
         let name = if synchronous == 1 { "NORMAL" } else { "OFF" };
         findings.push(Finding::warning(format!(
-            "synchronous = {name}: a power cut can lose a commit after its message was acked; set it to FULL"
+            "synchronous = {name}: a power failure can lose a commit after its message was acked; set it to FULL"
             )));
     }
     if journal == "delete" && synchronous == 2 {
         findings.push(Finding::warning(
-            "journal_mode = delete with synchronous = FULL: a power cut can bring the journal back, and undo a commit \
+            "journal_mode = delete with synchronous = FULL: a power failure can restore the journal and undo a commit \
              after its message was acked; set journal_mode to wal, or synchronous to EXTRA",
             ));
     }

@@ -1,4 +1,4 @@
-//! SQLite: one file, one writer, and a commit hook that lets nobody but us commit.
+//! SQLite, with a single writer and a commit hook that lets only the inbox commit.
 
 mod baseline;
 mod claim;

@@ -1,4 +1,4 @@
-//! A batch of the purge on SQLite, where the write lock lets one process purge at a time.
+//! A purge batch on SQLite, where the write lock lets only one process purge at a time.
 
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
@@ -46,7 +46,7 @@ impl Purging for Sqlite {
 fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
     let (table, time) = rows.table_and_time(tables);
     let key = rows.key().join(", ");
-    // A time written by hand may sort before the cutoff and mean a later one, or none at all.
+    // A manually edited time may sort before the cutoff although it is later, or is not a valid time.
     let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
     let examined = format!(
         "SELECT {key}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
@@ -79,7 +79,7 @@ mod tests {
         rows.iter().map(|row| row.text(3).unwrap()).collect()
     }
 
-    /// Whatever the database knows of its tables: its planner looks at them only when told to (ANALYZE).
+    /// This holds regardless of the tables' sizes, because the planner has no statistics until ANALYZE runs.
     #[tokio::test]
     async fn expired_rows_are_found_by_the_index_on_their_time() {
         let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
@@ -103,7 +103,7 @@ mod tests {
                 let plan = plan(&mut conn, statement).await;
                 assert!(plan.iter().any(|step| step.contains(index)), "{plan:#?}");
                 for step in &plan {
-                    // The rows examined may be, which are few.
+                    // Scanning the examined rows is fine, because there are few.
                     let is_whole = step.strip_prefix("SCAN ").is_some_and(|what| {
                         !what.starts_with("examined") && !what.starts_with('(')
                     });

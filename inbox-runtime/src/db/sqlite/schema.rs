@@ -17,7 +17,7 @@ const COLUMNS: &str = "
         pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk')
     FROM pragma_table_info($1, $2)";
 
-/// A key's own ON CONFLICT needs no look: that of our statements comes first.
+/// A key's own ON CONFLICT clause needs no check, because the clause in the inbox's statements takes precedence.
 const INDEXES: &str = "
     SELECT list.name, list.\"unique\", iif(partial, 'covers only some rows', NULL), NULL,
         coalesce(lower(part.name), 'an expression') || iif(upper(coll) = 'BINARY', '', ' COLLATE ' || upper(coll)), seqno
@@ -48,7 +48,7 @@ impl Catalog for Sqlite {
             let mut column = Column::read(&row)?;
             column.loose_collation = loose_collation(conn, name, &column.name).await?;
             if let Some(collation) = &column.loose_collation {
-                // An index that only follows its column is not a second problem.
+                // An index that only inherits its column's collation is not a second problem.
                 let inherited = format!("{} COLLATE {collation}", column.name);
                 let parts = table.indexes.iter_mut().flat_map(|index| &mut index.parts);
                 for part in parts.filter(|part| **part == inherited) {
@@ -60,7 +60,7 @@ impl Catalog for Sqlite {
         Ok(Some(Ok(table)))
     }
 
-    /// By the rules of affinity: <https://www.sqlite.org/datatype3.html#determination_of_column_affinity>.
+    /// Follows the affinity rules: <https://www.sqlite.org/datatype3.html#determination_of_column_affinity>.
     fn holds(column: &Column, content: Content) -> bool {
         let has = |words: &[&str]| words.iter().any(|word| column.type_name.contains(word));
         let is_text = has(&["CHAR", "CLOB", "TEXT"]);
@@ -95,7 +95,7 @@ impl Catalog for Sqlite {
     }
 }
 
-/// No pragma tells a column's collation, but a UNION compares by that of its first SELECT.
+/// No pragma reports a column's collation, but a UNION compares with the collation of its first SELECT.
 async fn loose_collation(
     conn: &mut SqliteConnection,
     table: &str,

@@ -1,5 +1,5 @@
-//! SQLite's rule for sessions: after a transaction that may have changed the connection, temporary objects are
-//! dropped; for any other change the connection is closed.
+//! Sessions on SQLite. After a transaction that may have changed the connection, temporary objects are dropped. Any
+//! other change closes the connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,25 +14,24 @@ use super::dialect::Statements;
 use crate::db::driver::{begin_counted, one_row, run, unwind_to};
 use crate::db::session::{Sessions, TransactionOptions};
 
-/// After how many instructions of its virtual machine SQLite asks whether to go on: some microseconds.
+/// The number of virtual machine instructions between checks for an interrupt, which is a few microseconds.
 const PROGRESS_STEP: i32 = 1000;
 
-/// The savepoint that exists as long as our transaction does.
+/// The savepoint that exists as long as the inbox's transaction does.
 pub(super) const FENCE: &str = "inbox_fence";
 
-/// What is known of a session.
 #[derive(Debug)]
 pub(crate) struct State {
-    /// Read by the commit hook, which turns every commit but ours into a rollback.
+    /// The commit hook turns a commit into a rollback unless this is set.
     may_commit: Arc<AtomicBool>,
-    /// Read by the progress handler, which then ends the running statement.
+    /// The progress handler aborts the running statement when this is set.
     is_interrupted: Arc<AtomicBool>,
     baseline: Baseline,
     /// The pool's own `busy_timeout`.
     busy_timeout: Duration,
     is_dirty: bool,
     is_spent: bool,
-    /// Of the schema that the driver's statements were prepared for, if that is known.
+    /// The schema version that the driver's statements were prepared for, if it is known.
     pub(super) schema_version: Option<i64>,
     pub(super) sent_commit: bool,
 }
@@ -49,7 +48,7 @@ impl State {
         Ok(())
     }
 
-    /// Lets `work` commit. If this future is dropped, so is the session.
+    /// Lets `work` commit. If this future is dropped, the session is dropped too.
     async fn allowing_commits<T>(&self, work: impl Future<Output = T>) -> T {
         self.may_commit.store(true, Ordering::Release);
         let response = work.await;
@@ -93,14 +92,14 @@ impl Sessions for Sqlite {
         Ok(())
     }
 
-    // Never inside a transaction, whose rollback would bring back what was dropped.
+    // Never call this inside a transaction, because a rollback would restore the dropped objects.
     async fn clean_up(
         conn: &mut SqliteConnection,
         _statements: &Statements,
         state: &mut State,
     ) -> sqlx::Result<()> {
         if std::mem::take(&mut state.is_dirty) {
-            // A handler may have limited a query with a progress handler of its own.
+            // A handler may have replaced the progress handler with its own.
             state.set_hooks(conn).await?;
             let restored = state.allowing_commits(state.baseline.restore(conn)).await;
             state.is_spent = !matches!(restored, Ok(true));
@@ -116,7 +115,8 @@ impl Sessions for Sqlite {
     }
 
     fn begin_text(_statements: &Statements, options: &TransactionOptions) -> String {
-        // IMMEDIATE, because a reader that starts to write can fail with SQLITE_BUSY_SNAPSHOT, which no waiting helps.
+        // IMMEDIATE, because a reader that starts to write can fail with SQLITE_BUSY_SNAPSHOT, which waiting cannot
+        // fix.
         format!(
             "PRAGMA busy_timeout = {}; BEGIN IMMEDIATE; SAVEPOINT {FENCE}",
             options.claim_timeout.as_millis()
@@ -130,7 +130,7 @@ impl Sessions for Sqlite {
         begin: &str,
     ) -> sqlx::Result<()> {
         Self::clean_up(conn, statements, state).await?;
-        // The pool's own temporary objects can be changed without the word "temp".
+        // A handler can change the pool's temporary objects without using the word "temp", which would go unnoticed.
         state.is_dirty = state.baseline.has_temporary_objects();
         begin_counted::<Self>(conn, begin).await
     }
@@ -142,7 +142,7 @@ impl Sessions for Sqlite {
     ) -> sqlx::Result<()> {
         let commit = <Self as Database>::TransactionManager::commit(conn);
         state.allowing_commits(commit).await?;
-        // The commit stands either way; `is_spent` lets the next message take another session.
+        // The commit has succeeded either way. If the cleanup fails, `is_spent` gives the next message a new session.
         let _ = Self::clean_up(conn, statements, state).await;
         Ok(())
     }

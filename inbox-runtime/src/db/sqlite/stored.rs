@@ -1,4 +1,4 @@
-//! Stored messages on SQLite: the shared SQL does it all.
+//! Stored messages on SQLite, which uses only the shared SQL.
 
 use sqlx::{Sqlite, SqliteConnection};
 

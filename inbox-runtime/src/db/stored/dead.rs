@@ -1,6 +1,6 @@
-//! What an operator does to the row of a dead letter: list it if it stops its aggregate, queue, skip or remove it.
+//! Operator actions on the rows of dead-lettered messages: list blocked keys, and requeue, skip or remove a row.
 //!
-//! Locks are taken in one order, here as by workers and receipts: claim, dead letter, order lock, row.
+//! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
 use super::order::Advancing;
 use super::rows::StoredRows;
@@ -11,29 +11,39 @@ use crate::db::driver::Query;
 use crate::db::filter::Filter;
 
 /// An ordering key whose messages wait behind a dead letter.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{BlockedKey, Page};
+/// # fn example(page: Page<BlockedKey>) {
+/// for key in page.entries {
+///     println!("{} blocks {} messages of {}", key.message_id, key.waiting, key.ordering_key);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BlockedKey {
-    /// The row id of the stored message that blocks the key.
+    /// The row id of the *head*, which is the stored message that blocks the key.
     pub head: i64,
     /// The consumer.
     pub consumer: String,
-    /// The ordering key; `sha256:` and its hash if it has more than 255 bytes or a NUL.
+    /// The ordering key. A key with a NUL or more than 255 bytes is replaced by `sha256:` and its hash.
     pub ordering_key: String,
     /// The message id of the head.
     pub message_id: String,
-    /// The head's dead letter; `None` if it was deleted or closed by hand.
+    /// The head's dead letter, or `None` if it was deleted or closed manually.
     pub dead_letter: Option<DeadLetterEntry>,
     /// How many messages wait behind the head, counted up to [`MAX_WAITING`](Self::MAX_WAITING).
     pub waiting: u64,
 }
 
 impl BlockedKey {
-    /// Where the count of waiting messages ends: it stands for "so many or more".
+    /// The number at which counting stops. A `waiting` of this value means at least that many.
     pub const MAX_WAITING: u64 = 10_000;
 }
 
-/// What decides about a row that is locked.
 struct Locked {
     id: i64,
     status: String,
@@ -69,7 +79,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(keys)
     }
 
-    /// Lets an aggregate go on without its head. Returns `false` if that no longer stops it.
+    /// Unblocks an ordering key by skipping its head. Returns `false` if that head no longer blocks it.
     pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
         self.lock_order(&blocked.consumer).await?;
         let head = format!("id = {} AND status = 'stopped'", blocked.head);
@@ -79,19 +89,19 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(is_skipped)
     }
 
-    /// Copies the message of a dead letter here, due now. Returns `false` if its row is still to be tried.
+    /// Copies a dead letter's message into this table, due now. Returns `false` if it already has an unfinished row.
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
     ) -> sqlx::Result<bool> {
-        // Without a key it is routed and identified anew. `LeasedMessage::only_for` reads this.
+        // Without a claim key, the message is routed and identified again. `LeasedMessage::only_for` parses this id.
         let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
         let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
         let key = ClaimKey::of_dead_letter(entry).unwrap_or(ClaimKey {
             consumer: "",
             message_id: &made_up,
         });
-        // Asked first, because MySQL counts a row that an insert leaves alone as affected.
+        // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let dequeued = match self.lock_row(key).await? {
             None => None,
             Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
@@ -117,7 +127,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(is_queued)
     }
 
-    /// Deletes the dead row under a key unless it still has a dead letter, and lets its aggregate go on.
+    /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key.
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
             && matches!(&*row.status, "dead" | "stopped")
@@ -148,7 +158,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         }))
     }
 
-    /// The oldest open dead letter that keeps a row dead. A collision is about another message.
+    /// Returns the message's oldest open dead letter. Ignores collisions, which belong to a different message.
     async fn open_letter(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<DeadLetterEntry>> {
         let select = key.query::<Db>(format!(
             "SELECT min(id) FROM {} WHERE {BY_KEY} AND replayed_at IS NULL AND reason <> '{}'",
@@ -166,7 +176,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     async fn count_waiting(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
-        // SQLite takes a partial index only if it is given the very condition.
+        // SQLite uses a partial index only if the query repeats its exact condition.
         let select = Query::<Db>::new(format!(
             "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
              AND status >= 'pending' AND status = 'waiting' LIMIT {}) AS behind",

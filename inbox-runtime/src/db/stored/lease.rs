@@ -1,4 +1,4 @@
-//! A lease gives a row to one process until `next_attempt_at`. Only its token renews, ends or releases it.
+//! A lease gives a row to one process until `next_attempt_at`. Renewing, ending or releasing it requires its token.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,32 +14,30 @@ use crate::db::lock::lock;
 use crate::db::session::Sessions;
 use crate::db::sql::RowwiseSql;
 
-/// The assignments that leave nothing of a lease.
+/// The assignments that clear a lease.
 const RELEASED: &str =
     "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
 
-/// The assignment that gives a row its old place among those that are due.
+/// The assignment that restores a row's original position among the due rows.
 const OLD_PLACE: &str = "next_attempt_at = CASE WHEN stored_at < next_attempt_at THEN stored_at ELSE next_attempt_at END";
 
-/// What is leased, and for how long.
+/// The parameters of a request for leases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseTerms<'a> {
-    /// The text that begins the transaction.
+    /// The SQL that begins the transaction.
     pub(crate) begin: &'a str,
-    /// Whose messages; `""` stands for those that go to whoever takes their type.
+    /// The consumer's name, or `""` for messages that are routed by their type.
     pub(crate) consumer: &'a str,
-    /// Who leases them, for people who look at the table.
+    /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
-    /// After what time the lease runs out.
     pub(crate) duration: Duration,
-    /// How many at most.
     pub(crate) limit: usize,
 }
 
-/// A lease of one message. Displays as its token, which no other lease of any row has.
+/// The lease of one message. Displays as its token, which is unique across all rows and leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// The row.
+    /// The row id.
     pub row: i64,
     nonce: Nonce,
 }
@@ -50,7 +48,7 @@ impl fmt::Display for Lease {
     }
 }
 
-/// The random part of a token. With the longest id it fills the column's 32 bytes.
+/// The random part of a token. Together with the longest row id, it fills the column's 32 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::db) struct Nonce(u64);
 
@@ -73,34 +71,31 @@ pub(crate) enum FinalStatus {
     Done,
     /// It is a dead letter.
     Dead,
-    /// It is a dead letter, and its aggregate waits for it.
+    /// It is a dead letter, and blocks its ordering key.
     Stopped,
 }
 
 /// A message leased to one process.
 pub(crate) struct LeasedMessage {
-    /// Its lease.
     pub(crate) lease: Lease,
-    /// The id under which its consumer claims it.
     pub(crate) message_id: String,
-    /// The source that delivered it first.
+    /// The source that first delivered the message.
     pub(crate) source: String,
-    /// The message; an error when somebody changed what was stored.
+    /// The message, or an error if its stored headers were corrupted.
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
-    /// Its payload as stored.
     pub(crate) payload: Bytes,
-    /// The aggregate whose head it is.
+    /// The ordering key that this message is the head of.
     pub(crate) ordering_key: Option<StoredKey>,
-    /// The time since it was stored on receipt; `None` if it was parked after a failure.
+    /// The time since it was stored on receipt, or `None` if it was parked after a failure.
     pub(crate) age: Option<Duration>,
-    /// How many earlier leases ran out. Under each an attempt may have begun.
+    /// The number of earlier leases that expired. An attempt may have started under each.
     pub(crate) lost_leases: u32,
-    /// The time since it was parked, released or replayed; `None` if it never was.
+    /// The time since it was parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
 }
 
 impl LeasedMessage {
-    /// Of a row without a consumer: the one that it is for all the same, because its dead letter had no usable id.
+    /// For a row without a consumer, returns the only consumer that may handle it, if its generated id names one.
     pub(crate) fn only_for(&self) -> Option<&str> {
         self.message_id.splitn(3, ':').nth(2)
     }
@@ -142,9 +137,9 @@ impl fmt::Debug for LeasedMessage {
     }
 }
 
-/// How a database leases.
+/// The database-specific part of leasing.
 pub(crate) trait Leasing: Sessions {
-    /// Leases the messages that have been due longest, in a transaction of its own.
+    /// Leases the messages that have been due longest, in its own transaction.
     fn lease(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -185,12 +180,12 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
     Ok(leased)
 }
 
-/// The condition that a pending row may be leased.
+/// Returns the condition that a pending row may be leased.
 pub(super) fn is_due<Db: Dialect>() -> String {
     Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
 }
 
-/// The condition that a lease has expired. One that starts over a minute from now predates a backward clock jump.
+/// Returns the condition that a lease has expired, or starts over a minute from now because the clock was set back.
 pub(super) fn is_expired<Db: Dialect>() -> String {
     format!(
         "({} OR claimed_at > {})",
@@ -199,7 +194,7 @@ pub(super) fn is_expired<Db: Dialect>() -> String {
     )
 }
 
-/// The condition for the rows that still have these leases.
+/// Returns the condition for the rows that still have these leases.
 fn are_held(leases: &[Lease]) -> String {
     let rows = has_id(leases.iter().map(|lease| lease.row));
     format!("{rows} AND claim_token IN ({})", token_list(leases))
@@ -209,7 +204,7 @@ fn token_list(leases: &[Lease]) -> String {
     list(leases, |lease| format!("'{lease}'"))
 }
 
-/// In a worker's transaction, which must be rolled back after `false`: a lease was lost.
+/// These methods run in a worker's transaction. If they return `false`, a lease was lost and it must be rolled back.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Locks a row, so that its lease can neither be lost nor renewed until the transaction ends.
     pub(crate) async fn hold(&mut self, lease: Lease) -> sqlx::Result<bool> {
@@ -217,7 +212,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(!self.ids(&held).await?.is_empty())
     }
 
-    /// Ends stored messages.
+    /// Sets the final status of leased messages.
     pub(crate) async fn end(
         &mut self,
         leases: &[Lease],
@@ -240,14 +235,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 }
 
-/// For all the workers of a process. Rows that somebody has locked are passed over.
+/// These methods run on behalf of all workers of a process. Their writes skip locked rows.
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// The rows that still have these leases.
+    /// Returns the rows that still have these leases.
     pub(crate) async fn still_held(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
         self.ids(&are_held(leases)).await
     }
 
-    /// Lets leases last for `duration` from now.
+    /// Extends leases to `duration` from now.
     pub(crate) async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
         let (ids, duration) = (
             self.updatable_ids(leases).await?,
@@ -261,7 +256,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         run::<Db>(self.conn, update).await
     }
 
-    /// Lists the rows of these leases. Where an UPDATE cannot skip locked rows itself, locks them first and omits the rest.
+    /// Lists the rows of these leases. If an UPDATE cannot skip locked rows, first locks those that are available.
     async fn updatable_ids(&mut self, leases: &[Lease]) -> sqlx::Result<String> {
         if Db::UPDATES_FROM_ITSELF {
             return Ok(id_list(leases.iter().map(|lease| lease.row)));
@@ -270,7 +265,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         self.ids(&unlocked).await.map(id_list)
     }
 
-    /// Ends leases: the messages are due again after `delay`, or get their old places.
+    /// Releases leases. The messages are due after `delay`, or return to their original positions if it is `None`.
     pub(crate) async fn release(
         &mut self,
         leases: &[Lease],
@@ -288,7 +283,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .map(drop)
     }
 
-    /// Marks stored messages as done whose claims are committed.
+    /// Marks stored messages as done after their claims were committed.
     pub(crate) async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
         let ids = self.updatable_ids(leases).await?;
         let update = Db::sql(self.statements)
@@ -307,11 +302,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         self.one_by_one(&deletes).await.map(drop)
     }
 
-    /// Releases leases of any consumer that have run out, a thousand at most, and returns how many. Their messages get
-    /// their old places among those that are due. One process does this at a time.
+    /// Releases up to 1,000 expired leases of any consumer, and returns their number. The messages return to their
+    /// original positions. Only one process reaps at a time.
     pub(crate) async fn reap(&mut self) -> sqlx::Result<usize> {
         lock::<Db>(self.conn, self.statements, "reaper").await?;
-        // Without statistics, nearly every row is taken for leased.
+        // Without statistics, the planner assumes that nearly every row is leased.
         if !Db::BY_INDEX.is_empty() {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
         }

@@ -1,4 +1,4 @@
-//! Tells other processes that a consumer or the outbox has new messages, where the database can. Polling makes up for what is missed.
+//! Notifies other processes of new stored or outbox messages, if the database can. Polling covers missed notifications.
 
 use std::future::{pending, ready};
 
@@ -7,10 +7,10 @@ use sqlx::Pool;
 use super::rows::StoredRows;
 use crate::db::dialect::Dialect;
 
-/// What a listener learns.
+/// An event that a listener receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notification<'a> {
-    /// It listens from now on.
+    /// The listener is connected.
     Listening,
     /// Messages were stored for this consumer.
     Stored(&'a str),
@@ -18,9 +18,9 @@ pub(crate) enum Notification<'a> {
     Published,
 }
 
-/// How a database passes notifications.
+/// The database-specific part of notifications.
 pub(crate) trait Notifying: Dialect {
-    /// Whether it does. If not, the methods do nothing.
+    /// Whether the database supports notifications. If not, the methods do nothing.
     const HAS_NOTIFY: bool = false;
 
     /// Sends the name of a consumer when the open transaction commits.
@@ -31,7 +31,7 @@ pub(crate) trait Notifying: Dialect {
         ready(Ok(()))
     }
 
-    /// Listens on a connection beside those of `pool`, until that is lost.
+    /// Listens on a dedicated connection outside `pool`, until that connection is lost.
     fn listen(
         _pool: &Pool<Self>,
         _statements: &Self::Statements,

@@ -1,11 +1,11 @@
-//! Order per aggregate, by one rule: an aggregate has at most one head, and its other messages are `waiting`.
+//! Keeps messages in order with one rule: an ordering key has at most one *head*, and its other rows are `waiting`.
 //!
-//! The head is `pending`, `processing` or `stopped`. So a lease needs to know nothing of order, and costs the same
-//! however many wait. Whoever adds to an aggregate or ends its head advances it, under the consumer's lock. Receipts
-//! take their ids under that lock too, so that a later one is never visible before an earlier one.
+//! The head is `pending`, `processing` or `stopped`. Leasing can therefore ignore order, and its cost does not depend
+//! on how many rows wait. Any code that adds a row or ends a head *advances* the key, under the consumer's lock.
+//! Inserts get their ids under that lock too, so a later row never becomes visible before an earlier one.
 //!
-//! A handler's transaction does not advance: its snapshot may be old. Its row keeps `claimed_at` as a reminder until
-//! the ack has passed the turn on, or after a crash the reaper.
+//! A handler's transaction does not advance the key, because its snapshot may be old. Instead, its row keeps
+//! `claimed_at` as a *reminder* until the ack advances the key, or the reaper does after a crash.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::Query;
 use crate::db::lock::lock;
 
-/// The condition for a row that no longer holds up its aggregate.
+/// The condition that a row no longer blocks its ordering key.
 const IS_OVER: &str = "status IN ('done', 'dead')";
 
 /// An ordering key as it is stored.
@@ -24,29 +24,26 @@ const IS_OVER: &str = "status IN ('done', 'dead')";
 pub(crate) struct StoredKey(String);
 
 impl StoredKey {
-    /// The key itself, or `sha256:` and its hash if it has more than 255 bytes or a NUL.
+    /// Replaces a key that has a NUL or more than 255 bytes with `sha256:` and its hash.
     pub(crate) fn new(key: &str) -> Self {
         Self(storable_key(key).into_owned())
     }
 
-    /// The text in the column `ordering_key`.
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// A head that has ended, and whose turn is to be passed on.
+/// A head that has ended, and whose ordering key must still be advanced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FinishedHead {
-    /// Its row.
     pub(crate) row: i64,
-    /// Its aggregate.
     pub(crate) ordering_key: StoredKey,
 }
 
-/// How a database finds the next heads.
+/// The database-specific part of finding the next heads.
 pub(crate) trait Advancing: Dialect {
-    /// The oldest waiting row of each of these aggregates that has no head.
+    /// Returns the oldest waiting row of each of these keys that has no head.
     fn next_heads(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
@@ -67,8 +64,8 @@ pub(crate) trait Advancing: Dialect {
     }
 }
 
-/// Selects id and status of an aggregate's head, or else of its oldest waiting row. That is one step into the index,
-/// because the words sort so: dead, done; pending, processing, stopped; waiting.
+/// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
+/// the statuses sort as dead, done, pending, processing, stopped, waiting.
 pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
     format!(
         "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
@@ -77,21 +74,21 @@ pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> Stri
 }
 
 impl<Db: Advancing> StoredRows<'_, Db> {
-    /// Takes the lock under which a consumer's aggregates grow and advance.
+    /// Takes the lock for adding to and advancing a consumer's ordering keys.
     pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await
     }
 
-    /// Gives each of these aggregates a head if it has none. Needs [the lock](Self::lock_order).
+    /// Gives each of these keys a head if it has none. Requires [the lock](Self::lock_order).
     ///
-    /// Returns `false` if one is left without, because somebody has locked its next row.
+    /// Returns `false` if a key got no head because its next row is locked.
     pub(crate) async fn advance(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<bool> {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys.dedup();
         let heads = Db::next_heads(self, consumer, &keys).await?;
         let count = heads.len();
-        // The clock may have been set back while it waited.
+        // The clock may have been set back while the row waited.
         let changes = format!(
             "status = 'pending', \
              next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) ELSE next_attempt_at END",
@@ -100,8 +97,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
     }
 
-    /// [`advance`](Self::advance) for an operator's act. It may have brought back older rows, so a head that has not
-    /// begun steps back in line. And it waits for rows that are locked, because it leaves no reminder.
+    /// Like [`advance`](Self::advance), for an operator action. The action may have requeued older rows, so a pending
+    /// head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
     pub(super) async fn reorder(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
         for key in BTreeSet::from_iter(keys) {
             let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
@@ -120,7 +117,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(())
     }
 
-    /// Advances the aggregates of heads that have ended, and removes their reminders.
+    /// Advances the keys of heads that have ended, and clears their reminders.
     pub(crate) async fn advance_finished(
         &mut self,
         consumer: &str,
@@ -136,7 +133,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .map(|head| head.ordering_key.as_str())
             .collect();
         self.lock_order(consumer).await?;
-        // First, so that a head that ends between the two statements keeps its reminder.
+        // Clear the reminders first, so that a head that ends between the two statements keeps its own.
         let passed =
             format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
         self.update_unlocked(&passed, &ended).await?;
@@ -147,7 +144,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(())
     }
 
-    /// Turns that nobody has passed on yet, each with its consumer; a thousand at most.
+    /// Returns up to 1,000 ended heads whose keys have not been advanced, each with its consumer.
     pub(crate) async fn finished_heads(&mut self) -> sqlx::Result<Vec<(String, FinishedHead)>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \

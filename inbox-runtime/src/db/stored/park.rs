@@ -8,19 +8,16 @@ use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, storable};
 use crate::db::dialect::Dialect;
 
-/// A message that is to wait in the database.
+/// A message to store or park.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WaitingMessage<'a> {
-    /// Consumer and id.
     pub(crate) key: ClaimKey<'a>,
-    /// The source that delivered it.
     pub(crate) source: &'a str,
-    /// The message.
     pub(crate) envelope: &'a Envelope,
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Parks a message for `delay`. A row of its key that is still to be tried stays as it is.
+    /// Parks a message for `delay`. An unfinished row with the same key stays unchanged.
     pub(crate) async fn park(
         &mut self,
         message: &WaitingMessage<'_>,
@@ -47,7 +44,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         envelope: &Envelope,
         delay: Duration,
     ) -> sqlx::Result<()> {
-        // `LeasedMessage::only_for` and `is_unidentified` read this.
+        // `LeasedMessage::only_for` and `is_unidentified` parse this id.
         let only_for = only_for.map(|name| format!(":{name}")).unwrap_or_default();
         let key = ClaimKey {
             consumer: "",
@@ -64,7 +61,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         .await
     }
 
-    /// The payload of the message that is still to be tried under a key.
+    /// Returns the payload of the unfinished row with this key.
     pub(crate) async fn open_payload(
         &mut self,
         key: ClaimKey<'_>,

@@ -14,28 +14,28 @@ use crate::db::time::moment;
 /// The condition for leases and reminders. MySQL's index begins with the status.
 const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
 
-/// What a look at the table found.
+/// The result of polling the messages table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Poll {
     /// The database's time.
     pub(crate) now: SystemTime,
-    /// Whether there is work for the reaper: a lease that has run out, or a turn that was not passed on.
+    /// Whether the reaper has work: an expired lease, or an ordering key that was not advanced.
     pub(crate) has_stale: bool,
-    /// For each consumer, whether a message of it is due.
+    /// For each consumer, whether it has a due message.
     pub(crate) are_due: Vec<bool>,
     /// The consumers that an operator has paused.
     pub(crate) paused: BTreeSet<String>,
-    /// How long until another message of any of them is.
+    /// The time until the next message of any of the consumers is due.
     pub(crate) next_due: Option<Duration>,
 }
 
-// These are texts without parameters: planned for the table as it is now, and safe behind a pooler.
+// These queries have no parameters, so they are planned for the table's current size and are safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Looks for work, and locks nothing. `None` stands for messages that go to whoever takes their type.
+    /// Checks for work without taking locks. A consumer of `None` stands for messages that are routed by their type.
     pub(crate) async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
         let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
         let records = &Db::table_names(self.statements).consumers;
-        // Somebody may have put a row aside with a time that is no number, such as 'infinity'.
+        // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
         let in_a_day = Db::now_plus("86400000000");
         let of_each = list(consumers, |consumer| {
             let name = literal(consumer);
@@ -49,7 +49,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
-        // The last column makes a database that is read-only fail: for us it is down.
+        // The last column makes the query fail on a read-only database, which then counts as unavailable.
         let select = format!(
             "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_expired} ORDER BY claimed_at LIMIT 1), \
              {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
@@ -84,7 +84,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 }
 
-/// A consumer's name needs no escapes.
+/// Quotes a consumer's name, which never needs escaping.
 fn literal(consumer: &Option<ConsumerName>) -> String {
     format!("'{}'", consumer.as_ref().map_or("", ConsumerName::as_str))
 }

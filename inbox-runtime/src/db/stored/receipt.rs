@@ -1,4 +1,4 @@
-//! Stores what a broker has delivered for a stored handler: one look at what is known, one insert for the rest.
+//! Stores deliveries for a stored handler, with one query for known ids and one insert for the rest.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -14,22 +14,20 @@ use crate::db::driver::Query;
 use crate::db::sql::RowwiseSql;
 use crate::db::time::microseconds;
 
-/// The first moment of the year 9999, in microseconds since 1970. No database goes far beyond.
+/// The start of the year 9999 in microseconds since 1970, which every database can store.
 const MAX_DUE_TIME: u128 = 253_370_764_800_000_000;
 
 /// A message to store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewMessage<'a> {
-    /// The message, and who it is for.
     pub(crate) message: WaitingMessage<'a>,
-    /// What it stays in order with.
     pub(crate) ordering_key: Option<&'a StoredKey>,
-    /// When it is due; `None`: at once.
+    /// When the message is due, or `None` if it is due immediately.
     pub(crate) not_before: Option<SystemTime>,
 }
 
 impl NewMessage<'_> {
-    /// When it is due, in microseconds since 1970.
+    /// Returns the due time in microseconds since 1970.
     pub(in crate::db) fn due(&self) -> Option<i64> {
         microseconds(self.not_before?)
             .min(MAX_DUE_TIME)
@@ -38,16 +36,16 @@ impl NewMessage<'_> {
     }
 }
 
-/// The message that has the id of a received one already.
+/// An earlier message with the same id as a received one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredCopy {
-    /// Whether it is a dead letter. Otherwise it was processed, or is still to be.
+    /// Whether it is a dead letter. Otherwise it is processed or unfinished.
     pub(crate) is_dead: bool,
-    /// Whether the received one is no true copy.
+    /// Whether the payloads differ, which means that the id was reused.
     pub(crate) has_other_payload: bool,
 }
 
-/// How a database takes many messages at once.
+/// The database-specific part of storing a batch of messages.
 pub(crate) trait Storing: Dialect {
     /// Returns the `find_copies` statement for these ids of a consumer.
     fn find_copies<'a>(
@@ -64,7 +62,7 @@ pub(crate) trait Storing: Dialect {
         ids.iter().copied().fold(query.id(consumer), Query::id)
     }
 
-    /// Inserts messages in their order, and returns how many.
+    /// Inserts messages in order, and returns the number of rows inserted.
     fn insert(
         rows: &mut StoredRows<'_, Self>,
         new: &[NewMessage<'_>],
@@ -100,10 +98,10 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Stores messages of one consumer, with different ids, in their order. Answers `None` for each that is new.
+    /// Stores one consumer's messages in order. Their ids must be distinct. Returns `None` for each new message.
     ///
-    /// One with an aggregate waits for [`advance`](Self::advance). A copy that is stored at the same moment makes
-    /// this fail with a unique violation, and is known at the next try.
+    /// A message with an ordering key waits for [`advance`](Self::advance). If another process stores a copy
+    /// concurrently, this fails with a unique violation, and a retry finds the copy.
     pub(crate) async fn store(
         &mut self,
         batch: &[NewMessage<'_>],
@@ -116,7 +114,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let new: Vec<_> = new.map(|(received, _)| *received).collect();
         if !new.is_empty() && Db::insert(self, &new).await? != new.len() as u64 {
             return Err(sqlx::Error::Protocol(
-                "a message was not stored (a trigger on the table?)".to_owned(),
+                "a message was not stored; check the table for a trigger".to_owned(),
             ));
         }
         Ok(known)
@@ -127,7 +125,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
         let select = Db::find_copies(self.statements, consumer, &ids);
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
-        // Planned each time, because the tables grow from nothing.
+        // Not cached, because a plan made for empty tables would become slow as they grow.
         for row in select.uncached().all(self.conn).await? {
             match row.optional_text(1)? {
                 None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
@@ -154,7 +152,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 }
 
-/// The values of the n-th row.
+/// Returns the VALUES entry for row `n`.
 fn values(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
     const BOUND: usize = 7;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));

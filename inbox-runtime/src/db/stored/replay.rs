@@ -1,4 +1,4 @@
-//! Queues done messages again, and keeps the record of each replay, which is also its bookmark.
+//! Requeues processed messages, and records the position of each replay so that it can be resumed.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -13,39 +13,57 @@ use crate::db::filter::Filter;
 use crate::db::time::moment;
 
 /// The id, the operator and the reason of a replay of stored messages. None of them may be blank.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::ReplayRequest;
+///
+/// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayRequest<'a> {
-    /// A name of your choice, such as a ticket's, of at most 255 bytes. Under one id nothing is replayed twice.
+    /// An id of your choice, such as a ticket number, of at most 255 bytes. No message is replayed twice under one id.
     pub id: &'a str,
-    /// Who does it; at most 255 bytes.
+    /// The operator's name, of at most 255 bytes.
     pub by: &'a str,
-    /// Why; at most 4,000 bytes.
+    /// The reason for the replay, of at most 4,000 bytes.
     pub reason: &'a str,
 }
 
 /// The progress of a replay of stored messages, from its row in `inbox_audit`.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(record: inbox_runtime::admin::ReplayRecord) {
+/// if record.finished_at.is_none() {
+///     println!("replay {} has queued {} messages so far", record.id, record.messages);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayRecord {
     /// The replay's id.
     pub id: String,
-    /// Who began it.
+    /// The operator who started the replay.
     pub by: String,
-    /// Why.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// The conditions of its filter as JSON. Times are microseconds since 1970.
+    /// The filter's conditions as JSON. Times are microseconds since 1970.
     pub filter: String,
-    /// How many messages it has queued.
+    /// The number of messages queued so far.
     pub messages: u64,
-    /// When it began.
+    /// When the replay started.
     pub started_at: SystemTime,
-    /// When all were queued; `None` while it runs, and after an interruption.
+    /// When the last message was queued, or `None` if the replay is still running or was interrupted.
     pub finished_at: Option<SystemTime>,
     last_row: i64,
 }
 
 impl Scan<'_> {
-    /// Leaves out what a replay has queued, and what was not done when it began.
+    /// Excludes the rows that a replay has already queued, and those that were not done when it started.
     pub(crate) fn continue_replay(&mut self, record: &ReplayRecord) {
         self.after = record.last_row;
         self.end_by(record.started_at);
@@ -56,7 +74,6 @@ impl Scan<'_> {
 }
 
 impl<Db: Advancing> StoredRows<'_, Db> {
-    /// The record of a replay.
     pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
             "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",
@@ -79,7 +96,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         }))
     }
 
-    /// Locks the record under the request's id, after making it if there is none.
+    /// Locks the record with the request's id, and creates it if it is missing.
     pub(crate) async fn lock_replay(
         &mut self,
         request: ReplayRequest<'_>,
@@ -113,7 +130,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Adds a batch to a record that is locked; an empty batch finishes it.
+    /// Adds a batch to a locked record. An empty batch finishes the replay.
     pub(crate) async fn advance_replay(
         &mut self,
         record: &ReplayRecord,
@@ -133,7 +150,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let audit = &Db::table_names(self.statements).audit;
         let update =
             Query::<Db>::new(format!("UPDATE {audit} SET {changes} WHERE audit_id = $1")).id(id);
-        // If a trigger swallowed it, the batch would be queued again and again.
+        // If a trigger discarded the update, the same batch would be queued forever.
         let is_written = update.uncached().execute(self.conn).await? > 0;
         self.replay_record(id)
             .await?
@@ -141,8 +158,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Makes done rows due again, each in the line of its aggregate. After `false` the transaction must be rolled back:
-    /// one of them is no longer done.
+    /// Requeues done rows, each under its ordering key. Returns `false` if one is no longer done, in which case the
+    /// transaction must be rolled back.
     pub(crate) async fn requeue_done(&mut self, batch: &[RowKey]) -> sqlx::Result<bool> {
         // Sorted, so that two replays take the locks in the same order.
         let mut keys_by_consumer = BTreeMap::<_, Vec<_>>::new();

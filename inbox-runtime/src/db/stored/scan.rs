@@ -1,4 +1,4 @@
-//! Walks through the processed or dead stored messages that match a filter, in bounded steps.
+//! Scans the processed or dead stored messages that match a filter, in bounded batches.
 
 use std::time::SystemTime;
 
@@ -17,32 +17,31 @@ const WINDOW: i64 = 10_000;
 /// The columns that [`RowKey::read`] expects.
 const KEY: &str = "id, consumer_name, message_id, ordering_key";
 
-/// A row that was parked or a dead letter first has no time of receipt.
+/// The time of receipt. A row that started as a parked message or a dead letter has no `received_at`.
 const RECEIVED: &str = "COALESCE(received_at, stored_at)";
 
-/// How the messages of a scan have ended.
+/// The final state of the messages to scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ended {
     /// They were processed.
     Done,
-    /// They are dead letters, whether or not they stop their aggregates.
+    /// They are dead letters, whether or not they block their ordering keys.
     Dead,
 }
 
-/// What is left of the matching messages, in the order of receipt.
+/// A cursor over the matching messages, in the order of receipt.
 #[derive(Debug, Clone)]
 pub(crate) struct Scan<'a> {
     filter: &'a Filter,
     ended: Ended,
     pub(super) ended_by: Option<SystemTime>,
-    /// Rows up to this one are behind us.
+    /// The last row that was already visited.
     pub(super) after: i64,
     /// The last row that may be selected.
     pub(super) through: i64,
 }
 
 impl<'a> Scan<'a> {
-    /// All of it.
     pub(crate) const fn new(filter: &'a Filter, ended: Ended) -> Self {
         Self {
             filter,
@@ -53,17 +52,17 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Leaves out what has ended after this time.
+    /// Excludes messages that ended after this time.
     pub(super) fn end_by(&mut self, time: SystemTime) {
         self.ended_by = Some(self.ended_by.map_or(time, |before| before.min(time)));
     }
 
-    /// Leaves out this row and those before it.
+    /// Excludes this row and all earlier ones.
     pub(crate) const fn continue_after(&mut self, row: &RowKey) {
         self.after = row.id;
     }
 
-    /// Selects `columns` of its rows; `rest` follows the conditions.
+    /// Selects `columns` of the remaining rows. `rest` is the SQL that follows the conditions.
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
         let (filter, after, through) = (self.filter, self.after, self.through);
         let status = match self.ended {
@@ -72,7 +71,7 @@ impl<'a> Scan<'a> {
         };
         let mut conditions = format!("status IN ({status}) AND id > {after} AND id <= {through}");
         let received = Db::epoch_microseconds(RECEIVED);
-        // Set with the status, whereas `done_at` can come later.
+        // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
         let ended = Db::epoch_microseconds("next_attempt_at");
         for (column, operator, time) in [
             (&received, ">=", filter.since),
@@ -89,19 +88,16 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// What identifies a stored message.
+/// The identifiers of a stored message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RowKey {
     pub(super) id: i64,
-    /// The consumer that it is stored for.
     pub(crate) consumer: String,
-    /// The id under which that consumer claims it.
     pub(crate) message_id: String,
     pub(super) ordering_key: Option<String>,
 }
 
 impl RowKey {
-    /// The key of its claim.
     pub(crate) fn claim_key(&self) -> ClaimKey<'_> {
         ClaimKey {
             consumer: &self.consumer,
@@ -120,31 +116,38 @@ impl RowKey {
 }
 
 /// A processed stored message, without its payload.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(entry: inbox_runtime::admin::StoredEntry) {
+/// println!("{} processed {}", entry.consumer, entry.message_id);
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEntry {
-    /// The consumer that it is stored for.
+    /// The consumer that processed the message.
     pub consumer: String,
     /// The message id.
     pub message_id: String,
     /// The message type.
     pub message_type: Option<String>,
-    /// When it was received, by the database's clock.
+    /// When the message was received, by the database's clock.
     pub received_at: SystemTime,
 }
 
-/// What a handler gets of a stored message.
+/// The parts of a stored message that a handler receives.
 #[derive(Debug)]
 pub(crate) struct StoredContent {
-    /// The source that delivered it.
     pub(crate) source: String,
-    /// The message; an error when somebody changed what was stored.
+    /// The message, or an error if its stored headers were corrupted.
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
 }
 
-/// These lock nothing.
+/// These methods take no locks.
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Counts the rows of a scan, and lets it end with the last of them, so that new messages do not prolong it.
+    /// Counts the rows of a scan, and makes the last of them its end, so that new messages do not prolong it.
     pub(crate) async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
         let row = scan
             .query::<Db>("count(*), max(id)", self.table, "")
@@ -154,7 +157,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         row.integer(0)
     }
 
-    /// The last rows of a scan, the latest first.
+    /// Returns the last rows of a scan, newest first.
     pub(crate) async fn latest(
         &mut self,
         scan: &Scan<'_>,
@@ -177,7 +180,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         select.all(self.conn).await?.iter().map(read).collect()
     }
 
-    /// The next rows of a scan. None, and only that, means that it is through.
+    /// Returns the next rows of a scan. The result is empty only at the end.
     pub(crate) async fn next_rows(
         &mut self,
         scan: &Scan<'_>,
@@ -210,7 +213,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         }
     }
 
-    /// Those of these rows that still exist, with their messages.
+    /// Returns the messages of those rows that still exist.
     pub(crate) async fn contents(
         &mut self,
         keys: &[RowKey],

@@ -1,4 +1,4 @@
-//! What an operator sees of the messages that wait for their next attempt, and how their delay is ended.
+//! Lists the messages that are waiting for their next attempt, and ends their delays.
 
 use std::time::SystemTime;
 
@@ -9,11 +9,21 @@ use crate::db::driver::Query;
 use crate::db::filter::Filter;
 use crate::db::time::moment;
 
-/// A message that waits for its next attempt or its time, or is due.
+/// A message that is due, or is waiting for a retry or a scheduled time.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, WaitingEntry};
+/// # fn example(entry: WaitingEntry) {
+/// println!("{} has failed {} times", entry.message_id, entry.attempts);
+/// let only_this_message = Filter::new().id(entry.id);
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WaitingEntry {
-    /// The row id, for `Filter::id`.
+    /// The row id, for [`Filter::id`].
     pub id: i64,
     /// The consumer. Empty if the message will be routed again.
     pub consumer: String,
@@ -21,11 +31,11 @@ pub struct WaitingEntry {
     pub message_id: String,
     /// The ordering key, whose later messages wait for this one.
     pub ordering_key: Option<String>,
-    /// How often it has failed.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// When it is due.
+    /// When the message is due.
     pub next_attempt_at: SystemTime,
-    /// Why it failed the last time.
+    /// The error from the last attempt.
     pub failure: Option<String>,
 }
 
@@ -42,7 +52,7 @@ fn query<Db: Dialect>(filter: &Filter, text: String) -> Query<'_, Db> {
     Query::new(text).id(filter.consumer.as_deref()).uncached()
 }
 
-/// The condition for a row whose delay may be ended. A time that its message names itself stays.
+/// Returns the condition that a row's delay may be ended. A message's own `not_before` time is never overridden.
 fn is_delayed<Db: Dialect>() -> String {
     let now = Db::CURRENT_TIME;
     format!(
@@ -51,7 +61,7 @@ fn is_delayed<Db: Dialect>() -> String {
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Lists them by consumer, the next first.
+    /// Lists the waiting messages by consumer and then by due time.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
         let select = query::<Db>(
             filter,
@@ -81,7 +91,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(entries)
     }
 
-    /// Counts those that [`end_delays`](Self::end_delays) would take.
+    /// Counts the rows that [`end_delays`](Self::end_delays) would change.
     pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
         let rows = format!(
             "{} WHERE {} AND {}",
@@ -96,7 +106,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         select.one(self.conn).await?.integer(0)
     }
 
-    /// Makes a thousand of them due now, of those behind the row `after`. Returns how many, and the last.
+    /// Makes up to 1,000 delayed rows after the id `after` due now. Returns their number and the last id.
     pub(crate) async fn end_delays(
         &mut self,
         filter: &Filter,
