@@ -123,7 +123,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_assignment_gives_back_what_it_had_not_settled() {
+async fn a_dropped_assignment_requeues_its_unsettled_deliveries() {
     let broker = broker_with(&["a", "b", "c"]);
     let mut assignment = open(&broker.queue(QUEUE), 3).await;
     let first = next(&mut assignment).await;
@@ -157,7 +157,7 @@ async fn several_sources_share_a_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_back_waits_for_its_delay() {
+async fn a_nack_waits_for_its_delay() {
     let broker = broker_with(&["a", "b"]);
     let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let started = Instant::now();
@@ -194,7 +194,7 @@ async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broker_without_delays_redelivers_at_once() {
+async fn a_broker_without_delays_redelivers_immediately() {
     let broker = broker_with(&["a", "b"]);
     let source = broker
         .queue(QUEUE)
@@ -214,7 +214,7 @@ async fn a_broker_without_delays_redelivers_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
+async fn a_delivery_that_is_not_settled_in_time_is_revoked() {
     let broker = broker_with(&["a"]);
     let source = broker
         .queue(QUEUE)
@@ -236,7 +236,7 @@ async fn a_delivery_that_is_not_settled_in_time_is_taken_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_ack_brings_the_message_again() {
+async fn a_lost_ack_causes_a_redelivery() {
     for how in [LostAck::Silent, LostAck::Gone] {
         let broker = broker_with(&["a"]);
         broker.lose_ack(QUEUE, "a", 2, how);
@@ -263,7 +263,7 @@ async fn a_lost_ack_brings_the_message_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_breaks_during_an_ack_gives_back_everything() {
+async fn a_connection_that_breaks_during_an_ack_requeues_everything() {
     let broker = broker_with(&["a", "b"]);
     broker.lose_next_acks(QUEUE, 1, LostAck::Disconnect);
     let mut assignment = open(&broker.queue(QUEUE), 2).await;
@@ -283,7 +283,7 @@ async fn a_connection_that_breaks_during_an_ack_gives_back_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_are_in_work_together_and_repetitions_one_after_the_other() {
+async fn copies_are_in_flight_together_and_repetitions_are_sequential() {
     let broker = MemoryBroker::new();
     broker.publish_copies(QUEUE, message("a"), 3);
     broker.publish_repeated(QUEUE, message("b"), 3);
@@ -328,7 +328,7 @@ async fn the_order_can_be_changed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_connection_ends_the_assignment_and_voids_its_tokens() {
+async fn a_broken_connection_ends_the_assignment_and_revokes_its_tokens() {
     let broker = broker_with(&["a"]);
     broker.publish("other", message("z"));
     let mut assignment = open(&broker.queue(QUEUE), 1).await;
@@ -393,7 +393,7 @@ async fn settling_a_delivery_twice_is_seen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_drops_what_comes_back_too_often() {
+async fn a_limit_drops_a_message_that_is_redelivered_too_often() {
     let broker = broker_with(&["a"]);
     broker.limit_deliveries(QUEUE, 2);
     let mut assignment = open(&broker.queue(QUEUE), 1).await;

@@ -89,7 +89,9 @@ pub(crate) async fn withdraw<Db: Dialect>(
 }
 
 pub(super) fn not_withdrawn() -> sqlx::Error {
-    sqlx::Error::Protocol("the claim could not be deleted; check the table for a trigger".to_owned())
+    sqlx::Error::Protocol(
+        "the claim could not be deleted; check the table for a trigger".to_owned(),
+    )
 }
 
 /// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.

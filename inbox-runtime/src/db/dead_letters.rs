@@ -27,7 +27,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         }
     }
 
-    /// Stores a dead letter. `existing` says what happens if it already has an open entry.
+    /// Stores a dead letter. `existing` controls how an existing entry is updated.
     pub(crate) async fn store(
         self,
         letter: &DeadLetter<'_>,

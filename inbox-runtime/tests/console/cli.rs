@@ -57,7 +57,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_bad_night_is_found_and_put_right() {
+    async fn an_incident_is_diagnosed_and_resolved() {
         let scene = Scene::<Db>::new().await;
         let url = &url_of(&scene.sandbox);
         let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });

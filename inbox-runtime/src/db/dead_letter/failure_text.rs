@@ -51,7 +51,7 @@ mod tests {
     fn long_texts_are_cut_on_a_character_border_and_marked() {
         let text = FailureText::new(format!("\0{}", "😀".repeat(5000)));
         assert!(text.as_str().starts_with("\\0😀"));
-        assert!(text.as_str().ends_with("[cut, 20002 bytes in all]"));
+        assert!(text.as_str().ends_with("[truncated, 20002 bytes total]"));
         assert!(!text.as_str().contains('\0'));
     }
 }

@@ -16,9 +16,7 @@ pub(crate) enum PublishOutcome {
     /// The broker confirmed the message.
     Sent,
     /// The destination has not responded yet. This is not a failure, but it blocks the ordering key.
-    Postponed {
-        after: Duration,
-    },
+    Postponed { after: Duration },
     /// The message will be retried, and blocks its ordering key until then.
     Retry {
         failure: FailureText,

@@ -120,8 +120,7 @@ fn wrongly_filled<Db: Catalog>(column: &Column, filled: Filled) -> Option<String
     let remedy = match filled {
         Filled::WithSerial if !column.is_serial => {
             return Some(
-                "that does not auto-increment; declare it as the migrations do"
-                    .to_owned(),
+                "that does not auto-increment; declare it as the migrations do".to_owned(),
             );
         }
         Filled::Sometimes if !column.is_nullable => {

@@ -330,9 +330,9 @@ on_each_database! {
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         let text = sandbox.dead_letter_texts().await.remove(0);
-        let (kept, mark) = text.split_once("... [cut, ").expect("a mark");
+        let (kept, mark) = text.split_once("... [truncated, ").expect("a mark");
         assert!(kept.starts_with("a\\0b😀") && kept.ends_with('😀'), "{text}");
-        assert!(kept.len() > 3_900 && mark.ends_with(" bytes in all]"), "{mark}");
+        assert!(kept.len() > 3_900 && mark.ends_with(" bytes total]"), "{mark}");
         assert_eq!(
             Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
             ["m-1"]

@@ -266,7 +266,7 @@ on_each_database! {
         assert_eq!(entry.source, "orders");
         assert_eq!(entry.message_type.as_deref(), Some("OrderPlaced"));
         assert!(entry.handler.as_deref().unwrap().ends_with("fail"), "{entry:?}");
-        assert!(entry.failure.starts_with("a\\0b😀") && entry.failure.ends_with(" bytes in all]"), "{}", entry.failure);
+        assert!(entry.failure.starts_with("a\\0b😀") && entry.failure.ends_with(" bytes total]"), "{}", entry.failure);
         assert_eq!((entry.attempts, entry.replays), (1, 0));
         assert_eq!((entry.replayed_at, &entry.replayed_by), (None, &None));
         assert!(entry.is_open());

@@ -436,7 +436,10 @@ mod postgres_only {
             .build()
             .await
             .unwrap_err();
-        assert_reported(&refused, &["client_encoding = LATIN1", "leave the setting"]);
+        assert_reported(
+            &refused,
+            &["client_encoding = LATIN1", "remove the setting"],
+        );
     }
 }
 
@@ -574,10 +577,10 @@ mod mysql_only {
     async fn sessions_on_which_messages_would_wait_in_vain_are_refused_with_the_remedy() {
         let sandbox = MySql::fresh(5).await;
         for (setting, words) in [
-            ("SET autocommit = 0", ["autocommit", "leave it on"]),
+            ("SET autocommit = 0", ["autocommit", "turn it on"]),
             (
                 "SET sql_safe_updates = 1",
-                ["sql_safe_updates", "leave it off"],
+                ["sql_safe_updates", "turn it off"],
             ),
             (
                 "SET completion_type = 1",
@@ -597,10 +600,10 @@ mod mysql_only {
             ),
             (
                 "SET sql_mode = 'EMPTY_STRING_IS_NULL'",
-                ["EMPTY_STRING_IS_NULL", "take it out"],
+                ["EMPTY_STRING_IS_NULL", "remove that mode"],
             ),
             // No check knows of this. The rehearsal of a transaction finds it.
-            ("START TRANSACTION", ["refuses", "XAER_OUTSIDE"]),
+            ("START TRANSACTION", ["rejected the XA", "XAER_OUTSIDE"]),
         ] {
             if setting.contains("EMPTY_STRING_IS_NULL") && !sandbox.is_mariadb().await {
                 continue; // MySQL has no such mode.

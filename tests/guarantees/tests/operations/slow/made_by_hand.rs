@@ -88,7 +88,7 @@ impl ByHand for Postgres {
         (&[Edit("timestamptz", "timestamp")], "make it timestamptz"),
         (&[Edit("now()", "'now'")], "the default (now())"),
         (&[Edit("now()", "(now() AT TIME ZONE 'utc')")], "the default (now())"),
-        (&[Edit("GENERATED ALWAYS AS IDENTITY", "")], "id that does not number"),
+        (&[Edit("GENERATED ALWAYS AS IDENTITY", "")], "id that does not auto-increment"),
         (&[Then("ALTER TABLE inbox_dead_letters ALTER replayed_at SET DEFAULT now()")], "drop the default"),
         (&[Edit("consumer_name) );", "consumer_name) ) PARTITION BY HASH (message_id);")], "is partitioned"),
         (&[Edit("consumer_name) );", "consumer_name, received_at) ) PARTITION BY RANGE (received_at);")], "is partitioned"),
@@ -132,7 +132,7 @@ impl ByHand for MySql {
         (&[Edit("BIGINT UNSIGNED", "INT")], "claim_nonce"),
         (&[Edit("DATETIME(6)", "TIMESTAMP(6)")], "make it DATETIME(6)"),
         (&[Edit("(UTC_TIMESTAMP(6))", "CURRENT_TIMESTAMP(6)")], "the default (UTC_TIMESTAMP(6))"),
-        (&[Edit("AUTO_INCREMENT", "")], "id that does not number"),
+        (&[Edit("AUTO_INCREMENT", "")], "id that does not auto-increment"),
         (&[Edit(KEY, "PRIMARY KEY (message_id, consumer_name, received_at)"),
            Then("ALTER TABLE CLAIMS PARTITION BY HASH (TO_DAYS(received_at)) PARTITIONS 2")], "received_at)"),
     ];
@@ -155,7 +155,7 @@ impl ByHand for Sqlite {
         // It would store "01" as 1.
         (&[Edit("message_id TEXT", "message_id STRING")], "type STRING"),
         (&[Edit("'now'", "'now', 'localtime'")], "localtime"),
-        (&[Edit("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT PRIMARY KEY")], "id that does not number"),
+        (&[Edit("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT PRIMARY KEY")], "id that does not auto-increment"),
     ];
     const HARMLESS: &[Change] = &[
         Edit("message_id TEXT", "n INTEGER PRIMARY KEY, MESSAGE_ID VARCHAR(1)"),
