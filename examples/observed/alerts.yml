@@ -14,7 +14,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.messaging_consumer_group_name }} fails on every message, or its circuit breaker is open. Was there a deploy?"
+          summary: "{{ $labels.messaging_consumer_group_name }} is paused, is failing on every message, or has an open circuit breaker. Run `inbox status`."
 
       - alert: InboxCutOff
         expr: max by (job, messaging_destination_name) (inbox_source_up) == 0 or max by (job) (inbox_database_up) == 0

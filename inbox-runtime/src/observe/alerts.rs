@@ -1,4 +1,4 @@
-//! What passes by itself is a warning. What stays wrong for minutes is an error, and somebody has to be told.
+//! Logs health alerts as errors once they have lasted for minutes. Brief problems cause only warnings.
 
 use std::time::Duration;
 
@@ -6,10 +6,13 @@ use tokio::time::{Instant, sleep};
 
 use super::monitor::Monitor;
 
-/// A filter for `tracing-subscriber` that shows what an inbox says, without the noise of the clients below it.
+/// A `tracing-subscriber` filter that shows the inbox's logs and silences its client libraries.
 ///
-/// They log an error for each failed try to connect, and RabbitMQ's for each question about a queue. The inbox reports
-/// what matters of that, with the remedy. Add `,inbox_runtime=debug` to see each message.
+/// The broker clients log an error for every failed connection attempt, and the RabbitMQ client also logs errors when
+/// the inbox inspects a queue. The inbox reports the relevant failures itself, together with how to fix them. Append
+/// `,inbox_runtime=debug` to log every message.
+///
+/// # Examples
 ///
 /// ```
 /// let filter = std::env::var("RUST_LOG").unwrap_or(inbox_runtime::LOG_FILTER.into());
@@ -18,31 +21,31 @@ use super::monitor::Monitor;
 pub const LOG_FILTER: &str =
     "info,sqlx=warn,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
 
-/// From when on a alert is an error. A restart of a server is over sooner, and so is the health's memory of one fault.
+/// How long an alert must last to be logged as an error. A server restart or a single fault clears sooner.
 pub(crate) const ALERT_AFTER: Duration = Duration::from_mins(2);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPEAT: Duration = Duration::from_mins(1);
 
-/// Logs an error each minute while the inbox has needed attention for [`ALERT_AFTER`]. Never ends, and may be dropped.
+/// Logs an error every minute once the inbox has needed attention for [`ALERT_AFTER`]. Runs until dropped.
 pub(crate) async fn log_alerts(monitor: Monitor) {
     loop {
-        let fine_at = Instant::now();
-        let mut has_told = false;
+        let healthy_at = Instant::now();
+        let mut has_logged = false;
         sleep(CHECK_INTERVAL).await;
         while let alerts @ [_, ..] = &*monitor.health().alerts() {
-            if fine_at.elapsed() >= ALERT_AFTER {
-                has_told = true;
+            if healthy_at.elapsed() >= ALERT_AFTER {
+                has_logged = true;
                 tracing::error!(
-                    minutes = fine_at.elapsed().as_secs() / 60,
+                    minutes = healthy_at.elapsed().as_secs() / 60,
                     "the inbox needs attention: {}",
                     alerts.join("; ")
                 );
             }
-            sleep(if has_told { REPEAT } else { CHECK_INTERVAL }).await;
+            sleep(if has_logged { REPEAT } else { CHECK_INTERVAL }).await;
         }
-        if has_told {
-            tracing::info!("the inbox needs no more attention");
+        if has_logged {
+            tracing::info!("the inbox no longer needs attention");
         }
     }
 }

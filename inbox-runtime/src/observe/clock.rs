@@ -1,8 +1,8 @@
-//! Watches the database's clock, so that nothing irreversible rests on one reading of it.
+//! Tracks the database's clock, so that the purge never relies on a single reading.
 //!
-//! Each reading, carried forward by the steady clock of this process, is an opinion of what time it is. A row has
-//! expired only if it has by all opinions of the last retention, and by the clock of this machine. We need not know which
-//! is right: the one that dated the row is among them.
+//! Each reading, advanced by the local monotonic clock, gives an estimate of the current time. A row expires only if it
+//! is old enough according to the local system clock and every estimate from the last retention period. It does not
+//! matter which estimate is correct, because the one that timestamped the row is among them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Less than this is drift or a slow answer, and not worth a word.
+    /// Smaller differences are caused by drift or a slow response, and are not logged.
     const TOLERANCE: Duration = Duration::from_secs(60);
 
     pub(crate) fn new(retention: Duration) -> Self {
@@ -26,7 +26,7 @@ impl Clock {
         }
     }
 
-    /// Takes note of what the database has just said, and warns if that is a surprise.
+    /// Records the database's current time. Warns if it jumped or differs from the local clock.
     pub(crate) fn note(&self, now: SystemTime) {
         let readings = &mut *self.lock();
         let jump = readings.add(now, self.start.elapsed(), self.retention);
@@ -35,19 +35,19 @@ impl Clock {
         if is_large(jump) {
             tracing::warn!(
                 seconds = jump,
-                "the database's clock jumped; for one retention the purge goes by the earlier time, so the tables may \
-                 grow; check the server's time service, and if it was set back, see \"Clocks\" in the guide"
+                "the database's clock jumped; the purge uses the earlier time for one retention period, so the tables \
+                 may grow; check the server's time synchronization, and see \"Clock changes\" in the guide"
             );
         } else if readings.differ && !differed {
             tracing::warn!(
                 database_ahead_seconds = ahead,
-                "the clocks of the database and of this machine differ; the purge goes by the earlier one; check their \
-                 time services"
+                "the database's clock differs from the local clock; the purge uses the earlier time; check time \
+                 synchronization on both machines"
             );
         }
     }
 
-    /// The time before which rows are older than `age` by every opinion.
+    /// Returns the time before which rows are older than `age` according to every estimate.
     pub(crate) fn cutoff(&self, age: Duration) -> SystemTime {
         let earliest = self.lock().earliest(self.start.elapsed());
         let cutoff = earliest.min(SystemTime::now()).checked_sub(age);
@@ -59,34 +59,36 @@ impl Clock {
     }
 }
 
-/// An opinion is kept as the second since 1970 in which we started by it. Whole seconds keep them few.
+/// Each estimate is stored as the process start time that it implies. Whole Unix seconds keep the map small.
 #[derive(Default)]
 struct Readings {
-    /// Each opinion, and how long after the start it was last heard.
-    opinions: BTreeMap<i64, Duration>,
+    /// Maps each estimate to the uptime at which it was last seen.
+    estimates: BTreeMap<i64, Duration>,
     last: Option<i64>,
-    /// Whether the last one was far from the clock of this machine.
+    /// Whether the last reading was far from the local clock.
     differ: bool,
 }
 
 impl Readings {
-    /// Returns by how many seconds the clock was moved since the reading before.
+    /// Returns how many seconds the clock has jumped since the previous reading.
     fn add(&mut self, now: SystemTime, elapsed: Duration, retention: Duration) -> i64 {
-        let opinion = now.checked_sub(elapsed).map_or(0, seconds);
-        self.opinions
-            .retain(|_, heard| elapsed.saturating_sub(*heard) <= retention);
-        self.opinions.insert(opinion, elapsed);
-        self.last.replace(opinion).map_or(0, |last| opinion - last)
+        let estimate = now.checked_sub(elapsed).map_or(0, seconds);
+        self.estimates
+            .retain(|_, seen_at| elapsed.saturating_sub(*seen_at) <= retention);
+        self.estimates.insert(estimate, elapsed);
+        self.last
+            .replace(estimate)
+            .map_or(0, |last| estimate - last)
     }
 
     fn earliest(&self, elapsed: Duration) -> SystemTime {
-        let start = self.opinions.keys().next().copied().unwrap_or_default();
+        let start = self.estimates.keys().next().copied().unwrap_or_default();
         let now = Duration::from_secs(start.unsigned_abs()).saturating_add(elapsed);
         UNIX_EPOCH.checked_add(now).unwrap_or(UNIX_EPOCH)
     }
 }
 
-/// Since 1970, and never negative.
+/// Returns the Unix time, or zero for times before 1970.
 fn seconds(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_secs().try_into().unwrap_or(i64::MAX)
@@ -101,9 +103,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earliest_opinion_of_the_last_retention_counts() {
+    fn the_earliest_estimate_of_the_last_retention_counts() {
         let days = |days: u64| Duration::from_hours(24 * days);
-        // For each reading: the days since the start, the day that the database says, the day that counts.
+        // Each reading is (days since the start, day reported by the database, expected earliest day).
         for (what, course) in [
             (
                 "steady",

@@ -1,4 +1,4 @@
-//! How often each outcome occurred.
+//! Counters for message outcomes.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -9,39 +9,53 @@ use super::event::Event;
 use super::metrics::Meters;
 use super::throttle::Throttle;
 
-/// After so many failed tries in a row, or dead letters in a series, somebody should look.
+/// The number of consecutive failures, or of dead letters in a series, that raises an alert.
 pub(super) const ALERT_THRESHOLD: u32 = 10;
 
-/// A series of dead letters is over after so long without one.
+/// A series of dead letters ends after this long without a new one.
 const SERIES_GAP: Duration = Duration::from_secs(60);
 
-/// How often messages had each outcome since the inbox was built.
+/// Counts of message outcomes in this process since the inbox was built.
+///
+/// Returned by [`Monitor::total`](crate::Monitor::total) and [`Monitor::consumer`](crate::Monitor::consumer). A message
+/// that is retried can appear in several counts.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(monitor: inbox_runtime::Monitor) {
+/// if let Some(counts) = monitor.consumer("billing") {
+///     println!("{} processed, {} duplicates", counts.processed, counts.duplicates);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Committed by its handler.
+    /// Messages that were handled and committed.
     pub processed: u64,
-    /// Known already, and acked.
+    /// Deliveries that were skipped as duplicates.
     pub duplicates: u64,
-    /// Kept as a dead letter.
+    /// Messages that were dead-lettered.
     pub dead_letters: u64,
-    /// Stored for a handler with `mode = "stored"`, and acked. Its outcome is counted by whoever processes it.
+    /// Messages that were stored for a handler with `mode = "stored"`. The process that later runs the handler counts
+    /// the outcome.
     pub stored: u64,
-    /// Parked in the database for its next attempt, or found parked.
+    /// Messages that were parked in the database until their next attempt, or were found already parked.
     pub parked: u64,
-    /// A failure of its handler that was counted against it. The only class that leads to dead letters.
+    /// Handler failures that counted as an attempt.
     pub failures: u64,
-    /// A conflict in the database, tried again within the process. Counts nothing against the message.
+    /// Transactions that were retried after a conflict, such as a deadlock. These do not count as attempts.
     pub conflicts: u64,
-    /// A copy of it was in work elsewhere, or its lease was lost. Counts nothing against the message.
+    /// Retries because another copy was in flight or a lease was lost. These do not count as attempts.
     pub in_progress_elsewhere: u64,
-    /// The database or the configuration failed. Counts nothing against the message.
+    /// Retries because of an outage or a configuration error. These do not count as attempts.
     pub infrastructure: u64,
-    /// Nobody knew what became of a COMMIT. Counts nothing against the message.
+    /// Retries because the outcome of a COMMIT was unknown. These do not count as attempts.
     pub unknown_commits: u64,
-    /// Another payload came under an id that was processed or parked already.
+    /// Messages that had the same id as a processed or parked message, but a different payload.
     pub collisions: u64,
-    /// The database did not take it as a dead letter, to be stored or to be parked. It stays unacked, and that is tried again.
+    /// Failed attempts to store, park or dead-letter a message. The delivery stays unacknowledged and is retried.
     pub not_stored: u64,
 }
 
@@ -70,16 +84,16 @@ impl Counts {
     }
 }
 
-/// The counts of one handler, or of the messages of one source that no handler takes.
+/// The counters for one handler, or for one source's messages that match no handler.
 #[derive(Debug)]
 pub(crate) struct Counters {
     events: [AtomicU64; Event::ALL.len()],
     pub(crate) meters: Meters,
     failed_in_a_row: AtomicU32,
-    /// When the last dead letter was made, and which of its series it was.
+    /// The time of the last dead letter, and the length of the current series.
     series: Mutex<Option<(Instant, u32)>>,
     pub(crate) open_breakers: AtomicU32,
-    /// When a message that has been failing for long is logged as an error.
+    /// Limits how often a long-failing message is logged as an error.
     pub(crate) alarm: Throttle,
 }
 

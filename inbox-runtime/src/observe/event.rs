@@ -1,6 +1,6 @@
-//! What is counted.
+//! The events that are counted.
 
-/// One for each field of [`Counts`](super::Counts).
+/// A counted event. Each variant corresponds to a field of [`Counts`](super::Counts).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     Processed,
@@ -18,7 +18,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// In the order of their numbers.
+    /// Must be in declaration order, because events are used as indexes.
     pub(super) const ALL: [Self; 12] = [
         Self::Processed,
         Self::Duplicate,

@@ -3,36 +3,39 @@
 
 use std::sync::Arc;
 
-/// A point of the delivery path between two things that a crash can separate.
+/// A point in the pipeline at which a test can observe a message or simulate a crash.
+///
+/// Every message that is processed successfully passes the points in [`ALL`](Self::ALL). The other points apply only to
+/// stored or parked messages, steps and the outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum FailPoint {
-    /// 1: nothing is written, nothing is acked.
+    /// Nothing has been written or acknowledged yet.
     BeforeClaim,
-    /// 2: the claim is in the open transaction.
+    /// The claim is written, but not committed.
     AfterClaim,
-    /// 3: so is the handler's work.
+    /// The handler has returned, but its writes are not committed.
     AfterHandler,
-    /// 4: fence and COMMIT are sent next, as one query where the database allows.
+    /// The fence and the COMMIT are about to be sent, in one query if the database supports that.
     BeforeCommit,
-    /// 5: claim and work are durable.
+    /// The claim and the handler's writes are committed.
     AfterCommit,
-    /// 6: every consumer of the delivery is done; the broker does not know yet.
+    /// All consumers have finished with the delivery, but it is not acknowledged yet.
     BeforeAck,
-    /// Stored mode, before 1: the message is inserted, and COMMIT is sent next.
+    /// In stored mode, the received message is inserted, but not committed.
     BeforeStore,
-    /// Stored mode, before 1: the message is durable; the broker does not know yet.
+    /// In stored mode, the received message is committed, but not acknowledged yet.
     AfterStore,
-    /// Before 1, for a message from the database: this process has its lease.
+    /// This process has leased a stored or parked message, but has not claimed it yet.
     AfterLease,
-    /// For a handler with steps, before its claim: a call has answered, and that is not stored yet.
+    /// A step's external call has returned, but its result is not stored yet. This happens before the claim.
     AfterCall,
-    /// In the relay: the broker has confirmed this message of the outbox, which does not know yet.
+    /// The broker has confirmed an outbox message, but the relay has not marked it as sent yet.
     AfterPublish,
 }
 
 impl FailPoint {
-    /// The fail points of every message, in the order of the path.
+    /// The fail points that every successfully processed message passes, in order.
     pub const ALL: [Self; 6] = [
         Self::BeforeClaim,
         Self::AfterClaim,
@@ -45,7 +48,7 @@ impl FailPoint {
 
 type Hook = dyn Fn(FailPoint, &str) + Send + Sync;
 
-/// Called at each fail point with the message id (at [`FailPoint::BeforeAck`]: the envelope's own).
+/// Called at each fail point with the message id. [`FailPoint::BeforeAck`] passes the envelope's id instead.
 #[derive(Clone, Default)]
 pub(crate) struct FailPointHook(Option<Arc<Hook>>);
 

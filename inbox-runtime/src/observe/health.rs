@@ -1,4 +1,4 @@
-//! Shall this instance get traffic, and must somebody look?
+//! Readiness and health alerts.
 
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,55 +7,84 @@ use std::time::{Duration, Instant};
 use super::counts::ALERT_THRESHOLD;
 use crate::db::FailureText;
 
-/// The state of an inbox. [`is_ready`](Self::is_ready) and [`needs_attention`](Self::needs_attention) sum it up.
+/// A snapshot of an inbox's health. Returned by [`Monitor::health`](crate::Monitor::health).
+///
+/// Use [`is_ready`](Self::is_ready) for readiness probes, and [`needs_attention`](Self::needs_attention) for alerting.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(monitor: inbox_runtime::Monitor) {
+/// let health = monitor.health();
+/// let probe_status = if health.is_ready() { 200 } else { 503 };
+/// for alert in health.alerts() {
+///     eprintln!("{alert}");
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether its shutdown has begun, or is over.
+    /// Whether shutdown has started or finished.
     pub is_stopping: bool,
-    /// The database.
+    /// Whether the database is reachable.
     pub database: Condition,
-    /// Each source by its name.
+    /// The name of each source, and whether it is reachable.
     pub sources: Vec<(String, Condition)>,
-    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open, because no handler takes their messages.
+    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler.
     pub sources_with_open_breaker: Vec<String>,
     /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
     pub consumers_with_open_breaker: Vec<String>,
     /// The consumers that an operator has [paused](crate::Admin::pause).
     pub paused_consumers: Vec<String>,
-    /// Consumers with a handler whose last ten tries all failed, as when a partner is away. It is shown
-    /// until this instance has a success of its own.
+    /// The consumers with a handler that failed ten times in a row, for example because a dependency is unavailable.
+    ///
+    /// A consumer stays in this list until that handler processes or dead-letters a message in this process.
     pub failing_consumers: Vec<String>,
-    /// Dead letters since the last minute without one, as when one type among several has no handler.
+    /// The number of recent dead letters. Each handler's count resets after a minute without a new dead letter.
+    ///
+    /// This reveals problems that affect only some messages, such as one message type that has no handler.
     pub recent_dead_letters: u64,
-    /// Whether the outbox has a dead letter, or a message that has waited for a minute. [`Monitor::relay`] says more.
+    /// Whether the outbox has a dead letter, or a message that has waited for a minute or more. See [`Monitor::relay`]
+    /// for details.
     ///
     /// [`Monitor::relay`]: crate::Monitor::relay
     pub is_outbox_stuck: bool,
-    /// The latest fault of the last minute that keeps a message waiting until a person repairs it: a missing table or
-    /// privilege, a dead letter that cannot be stored.
+    /// The latest error in the last minute that keeps a message waiting until an operator fixes it.
+    ///
+    /// Examples are a missing table, a missing privilege, and a dead letter that cannot be stored.
     pub fault: Option<String>,
 }
 
 impl Health {
-    /// Shall this instance get traffic? Yes if it reaches its database and its sources, and is not stopping.
+    /// Returns `true` if the database and all sources are up, and shutdown has not started.
     ///
-    /// What handlers do plays no part, nor does the relay's broker: a partner that is away would take all instances out at once.
+    /// Handler failures and the relay's broker do not affect readiness. Otherwise, one unavailable dependency would
+    /// take every instance out of service at the same time.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         !self.is_stopping && self.servers().all(|server| *server == Condition::Up)
     }
 
-    /// Must somebody look? Yes if anything is down, open, paused, failing, stuck or at fault, and from ten recent dead letters on.
-    /// Starting and stopping are no reasons.
+    /// Returns `true` if there are any [alerts](Self::alerts). Starting up and shutting down do not raise alerts.
     ///
-    /// Nothing is lost meanwhile, so let an alert wait some minutes for what passes by itself.
+    /// No messages are lost while an alert is active, and many problems resolve themselves. Wait a few minutes before
+    /// you notify an operator.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
         !self.alerts().is_empty()
     }
 
-    /// Why it [needs attention](Self::needs_attention), one sentence for each reason.
+    /// Returns one sentence for each problem that needs attention.
+    ///
+    /// Each of these conditions raises an alert:
+    ///
+    /// - The database or a source is down.
+    /// - A circuit breaker is open.
+    /// - A consumer is paused or [failing](Self::failing_consumers).
+    /// - There are at least ten [recent dead letters](Self::recent_dead_letters).
+    /// - The outbox is [stuck](Self::is_outbox_stuck).
+    /// - There is a [`fault`](Self::fault).
     #[must_use]
     pub fn alerts(&self) -> Vec<String> {
         let down = |server: &str, condition: &Condition| match condition {
@@ -73,7 +102,7 @@ impl Health {
             (
                 "source",
                 &self.sources_with_open_breaker,
-                "has an open circuit breaker: no handler takes its messages",
+                "has an open circuit breaker: its messages match no handler",
             ),
             (
                 "consumer",
@@ -84,7 +113,7 @@ impl Health {
             (
                 "consumer",
                 &self.failing_consumers,
-                "fails on every message",
+                "is failing on every message",
             ),
         ] {
             alerts.extend(
@@ -96,12 +125,15 @@ impl Health {
         let dead_letters = self.recent_dead_letters;
         if dead_letters >= ALERT_THRESHOLD.into() {
             alerts.push(format!(
-                "{dead_letters} deliveries have ended in a dead letter lately; a minute without one ends this"
+                "{dead_letters} messages were dead-lettered recently; this alert clears after a minute without a new \
+                 one"
             ));
         }
         if self.is_outbox_stuck {
-            alerts
-                .push("the outbox has a dead letter, or a message that does not go out".to_owned());
+            alerts.push(
+                "the outbox has a dead letter, or a message that has waited for at least a minute"
+                    .to_owned(),
+            );
         }
         alerts.extend(self.fault.clone());
         alerts
@@ -113,26 +145,26 @@ impl Health {
     }
 }
 
-/// Whether something outside of the process can be reached.
+/// The state of the connection to a database or a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Condition {
-    /// Not asked yet, or on the way to it.
+    /// The first connection attempt has not finished yet.
     Starting,
-    /// It answers, or is a source that stays closed for a paused consumer.
+    /// The server is reachable. A source that is closed because its consumer is paused also counts as up.
     Up,
-    /// It does not; it is tried again, ever less often, up to every 5 s.
+    /// The server is unreachable. The inbox keeps trying to reconnect, with a backoff of up to 5 seconds.
     Down {
-        /// For how long.
+        /// How long the server has been down.
         since: Duration,
-        /// How many tries failed.
+        /// The number of consecutive failures.
         failures: u32,
-        /// What the last one answered.
+        /// The most recent error.
         error: String,
     },
 }
 
-/// The condition of one server.
+/// Tracks the [`Condition`] of one server.
 #[derive(Debug, Default)]
 pub(crate) struct ConditionTracker(Mutex<LastResult>);
 
@@ -149,12 +181,10 @@ enum LastResult {
 }
 
 impl ConditionTracker {
-    /// It answered.
     pub(crate) fn record_up(&self) {
         *self.lock() = LastResult::Up;
     }
 
-    /// It did not answer, or broke off.
     pub(crate) fn record_down(&self, error: &(dyn Error + 'static)) {
         let mut seen = self.lock();
         let (since, before) = match &*seen {
@@ -196,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_down_tells_since_when_and_how_often_it_was_tried() {
+    fn a_server_that_is_down_reports_its_failures_and_last_error() {
         let tracker = ConditionTracker::default();
         assert_eq!(tracker.condition(), Condition::Starting);
         tracker.record_down(&std::io::Error::other("first"));

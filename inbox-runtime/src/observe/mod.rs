@@ -1,4 +1,4 @@
-//! What the stages report to: counts, health, metrics, traces, the database's clock, and the hook of tests. Knows nothing of the stages.
+//! Counts, health, metrics, traces, clock checks and fail points. The stages call this module, never the reverse.
 
 mod alerts;
 mod clock;

@@ -1,4 +1,4 @@
-//! What an inbox has done, and whether it can do its work now.
+//! The handle to an inbox's counters and health.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,23 +12,25 @@ use super::health::{Condition, ConditionTracker, Health};
 use super::metrics::{HAS_METRICS, SourceMeters, record_health};
 use super::relay::{RelayStatus, RelayTracker};
 
-/// For how long a fault is shown. One that lasts is met again sooner.
+/// How long a fault stays in the health status. A persistent fault recurs within this time.
 const FAULT_DISPLAY_TIME: Duration = Duration::from_secs(60);
 
-/// An outbox is stuck when a message has been in it for so long.
+/// The lag at which the outbox counts as stuck.
 const MAX_OUTBOX_LAG: Duration = Duration::from_secs(60);
 
 type Named<T> = Vec<(String, Arc<T>)>;
 
-/// What is known of one source.
 pub(crate) struct SourceTracker {
     pub(crate) health: ConditionTracker,
     pub(crate) meters: SourceMeters,
 }
 
-/// Counts and health of a running [`Inbox`](crate::Inbox), for metrics and readiness probes.
+/// A handle to the counters and health of an [`Inbox`](crate::Inbox), for metrics and readiness probes.
 ///
-/// Clones look at the same inbox, and can be kept when it runs.
+/// Call [`Inbox::monitor`](crate::Inbox::monitor) before you run the inbox, and keep the handle. It is cheap to clone,
+/// and its methods do not query the database.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
@@ -45,9 +47,9 @@ pub(crate) struct SourceTracker {
 pub struct Monitor(Arc<State>);
 
 struct State {
-    /// Each handler, by its consumer.
+    /// One entry per handler, with the name of its consumer.
     consumers: Named<Counters>,
-    /// What no handler takes, by its source.
+    /// One entry per source, for messages that match no handler.
     unrouted: Named<Counters>,
     database: ConditionTracker,
     sources: Named<SourceTracker>,
@@ -77,7 +79,7 @@ impl Monitor {
         }))
     }
 
-    /// What became of the messages of one consumer, all of its handlers together; `None`: there is none of that name.
+    /// Returns the counts for one consumer, summed over its handlers, or `None` if the inbox has no such consumer.
     #[must_use]
     pub fn consumer(&self, name: &str) -> Option<Counts> {
         let handlers = self.0.consumers.iter();
@@ -88,20 +90,22 @@ impl Monitor {
         Some(Counts::sum(handlers.map(|(_, counters)| &**counters)))
     }
 
-    /// What became of all messages, those that no handler takes included. A message counts once for each consumer.
+    /// Returns the counts for all messages, including those that match no handler.
+    ///
+    /// A message with several consumers counts once for each.
     #[must_use]
     pub fn total(&self) -> Counts {
         let all = self.0.consumers.iter().chain(&self.0.unrouted);
         Counts::sum(all.map(|(_, counters)| &**counters))
     }
 
-    /// What the relay has sent, and the size and lag of the outbox; `None`: this inbox has no relay.
+    /// Returns the state of the relay and the outbox, or `None` if this inbox has no relay.
     #[must_use]
     pub fn relay(&self) -> Option<RelayStatus> {
         self.0.relay.as_deref().map(RelayTracker::status)
     }
 
-    /// Whether the inbox can do its work now.
+    /// Returns a snapshot of the inbox's current health.
     #[must_use]
     pub fn health(&self) -> Health {
         let state = &*self.0;
@@ -128,7 +132,7 @@ impl Monitor {
         }
     }
 
-    /// The counts of each consumer, and under an empty name those of messages that no handler takes.
+    /// Returns the counts per consumer. Messages that match no handler have an empty name.
     pub(crate) fn by_consumer(&self) -> impl Iterator<Item = (String, Counts)> {
         let unrouted = Counts::sum(self.0.unrouted.iter().map(|(_, counters)| &**counters));
         let consumers = names(&self.0.consumers, |_| true).into_iter();
@@ -137,7 +141,7 @@ impl Monitor {
         consumers.chain([(String::new(), unrouted)])
     }
 
-    /// Sets the gauges of the health each second. Never ends, and may be dropped.
+    /// Updates the health gauges every second. Runs until dropped.
     pub(crate) async fn update_gauges(&self) {
         if !HAS_METRICS {
             return std::future::pending().await;
@@ -172,9 +176,9 @@ impl Monitor {
         *lock(&self.0.paused) = consumers.iter().cloned().collect();
     }
 
-    /// Logs a fault that a person has to repair, and shows it in the health.
+    /// Logs an error that an operator must fix, and records it in [`Health::fault`].
     pub(crate) fn report_fault(&self, what: &str, error: &str) {
-        tracing::error!(error, "{what}; the message is tried again");
+        tracing::error!(error, "{what}; the message will be retried");
         *lock(&self.0.fault) = Some((Instant::now(), format!("{what}: {error}")));
     }
 }
@@ -183,9 +187,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn names(all: &Named<Counters>, is_meant: fn(&Counters) -> bool) -> Vec<String> {
-    let meant = all.iter().filter(|(_, counters)| is_meant(counters));
-    let names: BTreeSet<_> = meant.map(|(name, _)| name.clone()).collect();
+fn names(all: &Named<Counters>, predicate: fn(&Counters) -> bool) -> Vec<String> {
+    let matching = all.iter().filter(|(_, counters)| predicate(counters));
+    let names: BTreeSet<_> = matching.map(|(name, _)| name.clone()).collect();
     names.into_iter().collect()
 }
 
@@ -222,6 +226,6 @@ mod tests {
         assert_eq!((counts.processed, counts.failures), (2, 2));
         assert_eq!(monitor.total().dead_letters, 1);
         assert_eq!(monitor.consumer("other"), None);
-        assert!(!monitor.health().is_ready(), "nothing was reached yet");
+        assert!(!monitor.health().is_ready(), "no connection was made yet");
     }
 }

@@ -1,4 +1,4 @@
-//! What the relay has done, and what the outbox still holds.
+//! The relay's counters, and the size of the outbox.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,17 +8,27 @@ use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
 use crate::db::OutboxSize;
 
-/// The state of an inbox's [relay](crate::InboxBuilder::relay).
+/// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by [`Monitor::relay`](crate::Monitor::relay).
+///
+/// # Examples
+///
+/// ```
+/// # fn example(monitor: inbox_runtime::Monitor) {
+/// if let Some(relay) = monitor.relay() {
+///     println!("{} sent, {} pending", relay.sent, relay.outbox.pending);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RelayStatus {
-    /// How many confirms this process has got.
+    /// The number of messages that this process sent and the broker confirmed.
     pub sent: u64,
-    /// How many of its attempts got none.
+    /// The number of this process's publish attempts that the broker did not confirm.
     pub failures: u64,
-    /// What its last attempt found. [`Condition::Starting`] until there was something to send.
+    /// Whether the broker was reachable at the last attempt. This is [`Condition::Starting`] until the first one.
     pub broker: Condition,
-    /// What all processes have left in the outbox, measured with every fifth poll.
+    /// The unsent messages of all processes, measured every five poll intervals.
     pub outbox: OutboxSize,
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Says yes at most once in an interval.
+/// Allows an action at most once per interval.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     interval: Duration,

@@ -1,4 +1,4 @@
-//! Carries a trace from message to message, without depending on a version of OpenTelemetry.
+//! Propagates trace context between messages, without depending on a specific OpenTelemetry version.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -6,13 +6,37 @@ use std::sync::Arc;
 use inbox_core::Headers;
 use tracing::Span;
 
-/// Links the spans of `tracing` with the trace that a message's headers name. The [guide](crate::guide::monitoring#traces) has one
-/// for tracing-opentelemetry.
+/// A bridge between `tracing` spans and the trace context in message headers.
+///
+/// Pass an implementation to [`InboxBuilder::propagator`](crate::InboxBuilder::propagator). The
+/// [guide](crate::guide::monitoring#traces) has a complete one for `tracing-opentelemetry`.
+///
+/// # Examples
+///
+/// This propagator logs the incoming trace context, and forwards it unchanged:
+///
+/// ```
+/// # use inbox_runtime::{Headers, monitor::Propagator};
+/// # use tracing::Span;
+/// struct LogParent;
+///
+/// impl Propagator for LogParent {
+///     fn extract(&self, headers: &Headers, _: &Span) {
+///         tracing::debug!("traceparent: {:?}", headers.get_str("traceparent"));
+///     }
+///
+///     fn inject(&self, _: &Span) -> Headers {
+///         Headers::new()
+///     }
+/// }
+/// ```
 pub trait Propagator: Send + Sync + 'static {
-    /// Makes `span`, which is new and was never entered, a child of the span in `traceparent`.
+    /// Sets the parent of `span` from the `traceparent` header. The span is new and has not been entered yet.
     fn extract(&self, headers: &Headers, span: &Span);
 
-    /// The headers `traceparent` and `tracestate` that name `span` as the parent.
+    /// Returns the `traceparent` and `tracestate` headers that identify `span` as the parent of an outgoing message.
+    ///
+    /// If the result is empty, the outgoing message inherits the trace headers of the message being handled.
     fn inject(&self, span: &Span) -> Headers;
 }
 
@@ -28,7 +52,7 @@ impl Traces {
         span
     }
 
-    /// The trace for what is published now: the current span, or else the one that the message in hand came with.
+    /// Returns the trace headers for an outgoing message: those of the current span, or else the `received` ones.
     pub(crate) fn current<'h>(&self, received: &'h Headers) -> Cow<'h, Headers> {
         let own = self
             .0

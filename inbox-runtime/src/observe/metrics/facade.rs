@@ -1,4 +1,4 @@
-//! Instruments of the `metrics` facade, from the recorder that is installed when they are made.
+//! Creates instruments through the `metrics` facade. Each uses the recorder that is installed when it is created.
 
 pub(crate) use metrics::{Counter, Gauge, Histogram};
 

@@ -1,4 +1,4 @@
-//! What a message touches is made once, at the start. Gauges are set from time to time, by name.
+//! Instruments on the delivery path are registered once at startup. Periodic gauges are looked up by name.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -10,10 +10,10 @@ use super::instruments::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use crate::db::{TableSize, Unfinished};
 use crate::observe::event::Event;
 
-/// Whether it is worth reading a clock.
+/// Lets callers skip work, such as reading the clock, when metrics are disabled.
 pub(crate) const HAS_METRICS: bool = cfg!(feature = "metrics");
 
-/// Those of one consumer. Messages that no handler takes have an empty name.
+/// The instruments of one consumer. Messages that match no handler use an empty consumer name.
 #[derive(Debug)]
 pub(crate) struct Meters {
     events: [Counter; Event::ALL.len()],
@@ -70,13 +70,13 @@ impl Meters {
     }
 }
 
-/// Those of one source.
+/// The instruments of one source.
 #[derive(Debug)]
 pub(crate) struct SourceMeters {
     pub(crate) consumed: Counter,
     up: Gauge,
     unsettled: Gauge,
-    /// The slots of its assignment's prefetch, and how many they are.
+    /// The current assignment's prefetch semaphore, and its total number of permits.
     prefetch: Mutex<(Weak<Semaphore>, usize)>,
 }
 
@@ -94,7 +94,7 @@ impl SourceMeters {
         }
     }
 
-    /// Counts the slots that are taken from now on, which are all free.
+    /// Starts tracking a prefetch semaphore. All of its permits must be available.
     pub(crate) fn follow(&self, slots: &Arc<Semaphore>) {
         *self.prefetch.lock().unwrap_or_else(PoisonError::into_inner) =
             (Arc::downgrade(slots), slots.available_permits());
@@ -126,7 +126,7 @@ pub(crate) fn record_health<'a>(
     }
 }
 
-/// Each table comes with its purge lag.
+/// `tables` yields each table's size and purge lag.
 pub(crate) fn record_table_stats<'a>(
     unfinished: &Unfinished,
     tables: impl Iterator<Item = (&'a TableSize, Duration)>,

@@ -1,4 +1,4 @@
-//! The metrics: which there are, and who holds them. Without the feature `metrics` they compile to nothing.
+//! Metric definitions and instruments. Without the `metrics` feature, they compile to nothing.
 
 mod catalog;
 #[cfg_attr(feature = "metrics", path = "facade.rs")]

@@ -166,7 +166,7 @@ async fn a_clock_that_is_ahead_from_the_start_costs_no_claim_on_postgres_and_mys
     let (log, _guard) = EventLog::of_thread();
     let moment = Moment::BeforeTheStart;
     tokio::join!(jump_ahead::<Postgres>(moment), jump_ahead::<MySql>(moment));
-    warned(&log, "clocks of the database and of this machine differ").await;
+    warned(&log, "clock differs from the local clock").await;
 }
 
 #[tokio::test]
