@@ -5,21 +5,22 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
 
-/// The record of one consumer. Returned by [`Admin::consumers`].
+/// A consumer's retention, id rules and pause state. Returned by [`Admin::consumers`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerRecord {
     /// The consumer's name.
     pub name: String,
-    /// The id rule of every subscription that it has had, as lines of the [manifest](crate::InboxBuilder::manifest).
+    /// The id rule of each subscription that the consumer has ever had, in the format of the
+    /// [manifest](crate::InboxBuilder::manifest).
     pub id_rules: Vec<String>,
-    /// How long processed messages are remembered. `None` if only workers without a source have started.
+    /// How long the ids of processed messages are kept, or `None` if no process with a source has run this consumer.
     pub processed_retention: Option<Duration>,
-    /// How long finished stored messages are kept. `None` if only workers without a source have started.
+    /// How long finished stored messages are kept, or `None` if no process with a source has run this consumer.
     pub stored_retention: Option<Duration>,
-    /// When an operator paused it, by the database's clock. `None` if it is not paused.
+    /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     pub paused_at: Option<SystemTime>,
-    /// The operator who paused it.
+    /// The operator who paused the consumer.
     pub paused_by: Option<String>,
 }
 
@@ -52,17 +53,18 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok(named.map(ConsumerRecord::new).collect())
     }
 
-    /// Pauses a consumer in all processes, until [`resume`](Self::resume). Returns `false` if it was already paused.
+    /// Pauses a consumer in all processes until you [`resume`](Self::resume) it.
     ///
-    /// Each process stops starting the consumer's messages within its [poll interval](crate::InboxBuilder::poll_interval).
-    /// Running handlers finish. The pause survives restarts, costs no attempts, and raises an alert.
+    /// Each process stops starting the consumer's messages within its [poll
+    /// interval](crate::InboxBuilder::poll_interval). Running handlers finish. The pause survives restarts, does not
+    /// use up attempts, and raises an alert. Returns `false` if the consumer was already paused.
     ///
-    /// A stored consumer keeps storing messages. An inline consumer closes its sources, **which also stops their
-    /// other consumers**. [`Inbox::process`](crate::Inbox::process) is not affected.
+    /// A paused stored consumer keeps storing messages. A paused inline consumer closes its sources, **which also stops
+    /// the other consumers of those sources**. [`Inbox::process`](crate::Inbox::process) is not affected.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::ConsumerNotFound`], or an error if a statement fails.
+    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
     ///
     /// # Examples
     ///
@@ -70,7 +72,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.pause("billing", "ada").await?;
-    /// // After the repair:
+    /// // After deploying the fix:
     /// admin.resume("billing", "ada").await?;
     /// # Ok(()) }
     /// ```
@@ -90,7 +92,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::ConsumerNotFound`], or an error if a statement fails.
+    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
     pub async fn resume(&self, consumer: &str, by: &str) -> Result<bool, AdminError> {
         let work = async {
             self.check_consumer(consumer).await?;

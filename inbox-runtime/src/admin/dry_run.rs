@@ -10,34 +10,34 @@ use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
 use crate::process;
 use crate::process::{Connection, Context, Registered};
 
-/// How many messages are in memory at a time.
+/// The number of messages held in memory at a time.
 const BATCH_SIZE: usize = 32;
 
-/// How many failures a report keeps.
 const MAX_FAILURES: usize = 1000;
 
-/// How many failures a report displays.
 const MAX_DISPLAYED: usize = 20;
 
-/// The result of [`Inbox::dry_run`](crate::Inbox::dry_run). `Display` shows the totals and the first 20 failures:
+/// The result of [`Inbox::dry_run`](crate::Inbox::dry_run).
+///
+/// The `Display` output shows the totals and the first 20 failures:
 ///
 /// ```text
-/// 298 of 300 would succeed, these 2 would not:
-///   "m-17" of `billing`, because the account is closed
-///   "m-80" of `billing`, because the handler did not finish within 30s
+/// 298 of 300 would succeed, 2 would fail:
+///   "m-17" (consumer `billing`): the account is closed
+///   "m-80" (consumer `billing`): the amount is negative
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct DryRunReport {
-    /// How many messages were run.
+    /// The number of messages that were run.
     pub tried: u64,
-    /// How many of them would succeed.
+    /// The number of messages that would succeed.
     pub succeeded: u64,
     /// The first 1,000 failures, in the order in which the messages were received.
     pub failures: Vec<DryRunFailure>,
 }
 
-/// A message that would not succeed.
+/// A message that failed in a dry run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DryRunFailure {
@@ -101,10 +101,8 @@ impl fmt::Display for DryRunReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} would succeed", self.succeeded, self.tried)?;
         let failed = self.tried.saturating_sub(self.succeeded);
-        match failed {
-            0 => {}
-            1 => f.write_str(", this one would not:")?,
-            _ => write!(f, ", these {failed} would not:")?,
+        if failed > 0 {
+            write!(f, ", {failed} would fail:")?;
         }
         for failure in self.failures.iter().take(MAX_DISPLAYED) {
             write!(f, "\n  {failure}")?;
@@ -119,7 +117,7 @@ impl fmt::Display for DryRunReport {
 /// Writes one line. Control characters are escaped, because an error may quote the message.
 impl fmt::Display for DryRunFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} of `{}`, because ", self.message_id, self.consumer)?;
+        write!(f, "{:?} (consumer `{}`): ", self.message_id, self.consumer)?;
         self.failure.chars().try_for_each(|character| {
             if character.is_control() {
                 write!(f, "{}", character.escape_default())

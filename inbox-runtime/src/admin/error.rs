@@ -6,16 +6,17 @@ use crate::db::{DeadLetterReason, ReplayRecord};
 
 /// An error from an [`Admin`](super::Admin) method.
 ///
-/// An action on a single entry has changed nothing, unless the error is [`CommitInDoubt`](Self::CommitInDoubt). A bulk
-/// action keeps the changes that it made before the error, and can be run again.
+/// If an action on a single entry fails, nothing was changed, unless the error is
+/// [`CommitInDoubt`](Self::CommitInDoubt). A bulk action keeps the changes that it made before the error, and you can
+/// run it again.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
     /// A table or schema name is invalid.
     #[error(transparent)]
     InvalidTableNames(#[from] InvalidTableNames),
-    /// The tables are missing or outdated, or the database cannot hold an inbox.
-    #[error("the inbox tables cannot be opened: {}", problems.join("; "))]
+    /// The tables are missing or outdated, or the database failed the startup checks.
+    #[error("cannot open the inbox tables: {}", problems.join("; "))]
     InvalidSchema {
         /// One sentence for each problem.
         problems: Vec<String>,
@@ -31,11 +32,11 @@ pub enum AdminError {
     /// A text argument, such as the operator's name, is blank or cannot be stored.
     #[error("{text:?} is not a valid {what}: {problem}")]
     InvalidText {
-        /// The role of the text.
+        /// The kind of argument, for example "operator name".
         what: &'static str,
-        /// The text.
+        /// The rejected value.
         text: String,
-        /// What is wrong with it.
+        /// Why the value was rejected.
         problem: String,
     },
     /// The dead letter does not exist.
@@ -44,15 +45,15 @@ pub enum AdminError {
         /// The requested id.
         id: i64,
     },
-    /// The dead letter's message has a claim, so a normal replay would be a duplicate.
+    /// The dead letter's message has a claim, so a normal replay would be skipped as a duplicate.
     #[error(
-        "dead letter {id} (`{reason}`) can only be replayed by force, because {explanation}; fix the data by hand and discard \
-         it, or run the handler again with `force_replay`"
+        "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; either fix the data and discard \
+         it, or run the handler again with `force_replay` (`--force` in the CLI)"
     )]
     NeedsForce {
-        /// The dead letter.
+        /// The id of the dead letter.
         id: i64,
-        /// Its reason.
+        /// Why the message was dead-lettered.
         reason: DeadLetterReason,
         /// Why a replay is not safe.
         explanation: &'static str,
@@ -63,9 +64,9 @@ pub enum AdminError {
          discard one of them"
     )]
     Conflict {
-        /// The dead letter.
+        /// The id of the dead letter that was to be replayed.
         id: i64,
-        /// The other one.
+        /// The id of the conflicting dead letter.
         other: i64,
     },
     /// The dead letter was reopened or replayed while it was being discarded.
@@ -73,7 +74,7 @@ pub enum AdminError {
         "dead letter {id} was reopened or replayed while it was being discarded; check it and try again"
     )]
     Changed {
-        /// The dead letter.
+        /// The id of the dead letter.
         id: i64,
     },
     /// The stored message does not block an ordering key.
@@ -86,10 +87,11 @@ pub enum AdminError {
     },
     /// The message that blocks an ordering key has no open dead letter to replay.
     #[error(
-        "stored message {head} cannot be resumed: its dead letter was deleted or closed by hand; skip it"
+        "stored message {head} cannot be resumed: its dead letter was deleted or closed manually; skip the message \
+         instead"
     )]
     NoDeadLetter {
-        /// The stored message.
+        /// The id of the stored message.
         head: i64,
     },
     /// The outbox has no such message to retry or discard.
@@ -102,15 +104,16 @@ pub enum AdminError {
     },
     /// The replay id was already used with a different filter.
     #[error(
-        "the replay id {:?} was used by {:?} with a different filter, {}; choose a new id, or use that filter to continue",
+        "the replay id {:?} was used by {:?} with a different filter ({}); choose a new id, or use that filter to \
+         continue the replay",
         record.id, record.by, record.filter
     )]
     ReplayIdUsed {
-        /// The replay that has the id.
+        /// The earlier replay with this id.
         record: Box<ReplayRecord>,
     },
-    /// Another transaction on the same message did not end in time.
-    #[error("{subject} is in use by a message in flight or by another operator; try again")]
+    /// Another transaction on the same message did not finish in time.
+    #[error("{subject} is locked by a running handler or another operator; try again")]
     Busy {
         /// The target of the action, for example "dead letter 7".
         subject: String,
@@ -118,28 +121,31 @@ pub enum AdminError {
         #[source]
         source: Option<sqlx::Error>,
     },
-    /// The connection was lost during COMMIT, so the change may have been made.
-    #[error("it is unknown whether {subject} was changed; repeating the action is safe")]
+    /// The COMMIT timed out or lost its connection, so the change may or may not have been made.
+    #[error(
+        "the commit was not confirmed, so {subject} may or may not have changed; it is safe to try again"
+    )]
     CommitInDoubt {
         /// The target of the action, for example "dead letter 7".
         subject: String,
-        /// The error of the COMMIT.
+        /// The error that the COMMIT returned.
         source: sqlx::Error,
     },
-    /// No inbox has recorded how long rows are kept, so nothing can be purged.
+    /// No inbox has recorded its retention in these tables, so nothing can be purged.
     #[error(
-        "no inbox has stored its retention in these tables, and a shorter one would let redeliveries run twice; start an \
-         inbox first"
+        "no inbox has recorded its retention in these tables, so it is not safe to purge; start an inbox first"
     )]
     NoRetention,
     /// No inbox with this consumer has started on these tables.
-    #[error("there is no consumer `{name}`; `inbox consumers list` shows the names")]
+    #[error(
+        "the consumer `{name}` does not exist; run `inbox consumers list` to see all consumers"
+    )]
     ConsumerNotFound {
         /// The requested name.
         name: String,
     },
     /// A statement failed or timed out.
-    #[error("the database failed")]
+    #[error("a database operation failed")]
     Database(#[from] sqlx::Error),
 }
 

@@ -1,4 +1,4 @@
-//! `Admin` itself: opening the tables, and the audit log.
+//! The `Admin` type: opening the tables, and writing the audit log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,16 +22,22 @@ use crate::process::Context;
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When the server ends a transaction whose client is gone.
+/// How long the server keeps an idle transaction open, in case its client is gone.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Inspects and repairs an inbox through its database.
+/// A handle for inspecting and repairing an inbox through its database.
 ///
-/// An `Admin` needs no running inbox. It is also safe to use while inboxes run, and from several processes at once. Each
-/// call uses one connection of the pool at a time. Clones share the pool.
+/// An `Admin` does not need a running inbox. It is also safe to use while inboxes are running, and from several
+/// processes concurrently. Each call uses one connection from the pool at a time. Clones share the pool.
 ///
-/// Every method that changes something takes the operator's name as `by` (1 to 255 bytes), and writes an entry to the
-/// [audit log](Self::audit_log). If you drop the future of a bulk action, the changes made so far remain.
+/// Every method that makes a change takes the operator's name as `by` (1 to 255 bytes), and writes an entry to the
+/// [audit log](Self::audit_log).
+///
+/// # Cancel safety
+///
+/// You can drop the future of any method, including those of [`DeadLetters`], [`Messages`] and [`Outbox`]. Each
+/// transaction either commits or rolls back completely, so a bulk action keeps the changes that it has made so far. The
+/// audit log may then show the action without a result.
 ///
 /// # Examples
 ///
@@ -59,7 +65,7 @@ pub struct Admin<Db: InboxDatabase> {
     pub(super) session_config: Arc<SessionConfig<Db>>,
     /// The SQL that begins a transaction.
     pub(super) begin: Arc<str>,
-    /// What `status` measured itself because no inbox had reported table statistics.
+    /// Table statistics that `status` measured because no inbox had reported recent ones.
     pub(super) cached_stats: Arc<Mutex<Option<CachedStats>>>,
 }
 
@@ -71,18 +77,19 @@ type CachedStats = (Instant, Vec<TableStats>);
 pub struct CheckReport {
     /// Findings that prevent an inbox from starting.
     pub problems: Vec<String>,
-    /// Findings that an inbox would only log.
+    /// Findings that an inbox logs as warnings at startup.
     pub warnings: Vec<String>,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Opens the inbox tables. The pool must connect directly, or through a pooler in session mode.
+    /// Opens the inbox tables through a direct connection, or through a pooler in session mode.
     ///
-    /// If you have an inbox, [`Inbox::admin`](crate::Inbox::admin) is simpler.
+    /// If you already have an inbox, use [`Inbox::admin`](crate::Inbox::admin) instead.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::InvalidSchema`] if tables are missing or outdated, or an inbox could not start on this database.
+    /// Returns [`AdminError::InvalidSchema`] if the tables are missing or outdated, or if the database fails the
+    /// startup checks. Also returns an error if a table name is invalid or a query fails.
     pub async fn open(pool: Pool<Db>, tables: &Tables) -> Result<Self, AdminError> {
         Self::open_with(pool, tables, false).await
     }
@@ -93,7 +100,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// # Errors
     ///
-    /// Fails like [`open`](Self::open), and also if there is no such pooler or its settings are wrong.
+    /// Returns the same errors as [`open`](Self::open). Also returns an error if the pool does not connect through such
+    /// a pooler, or if the required settings are missing.
     pub async fn open_behind_transaction_pooler(
         pool: Pool<Db>,
         tables: &Tables,
@@ -151,11 +159,25 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
     }
 
-    /// Runs the database checks that an inbox with default settings runs at startup. The tables need not exist.
+    /// Runs the startup checks on a database, as an inbox with default settings would.
+    ///
+    /// The tables do not have to exist. Missing tables are listed in the report as problems.
     ///
     /// # Errors
     ///
     /// Returns an error if a table name is invalid or a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
+    /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
+    /// let report = Admin::<Db>::check(&pool, &Tables::default(), false).await?;
+    /// for problem in &report.problems {
+    ///     eprintln!("{problem}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn check(
         pool: &Pool<Db>,
         tables: &Tables,
@@ -182,7 +204,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
     }
 
-    /// Returns a handle to the messages in the database: waiting, blocked and processed ones.
+    /// Returns a handle that manages waiting messages, blocked ordering keys and processed stored messages.
     #[must_use]
     pub fn messages(&self) -> Messages<Db> {
         Messages {
@@ -198,7 +220,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
     }
 
-    /// Returns the time of the database's clock, for [`Filter::as_of`](super::Filter::as_of).
+    /// Returns the database's current time, for use with [`Filter::as_of`](super::Filter::as_of).
     ///
     /// # Errors
     ///
@@ -209,7 +231,8 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Returns the latest `limit` changes that operators made, newest first.
     ///
-    /// Entries are kept in `inbox_audit` for 90 days. Those of [`Messages::replay`] are kept until you delete them.
+    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a [`Messages::replay`] is kept until you
+    /// delete it.
     ///
     /// # Errors
     ///
@@ -221,7 +244,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         .await
     }
 
-    /// Writes an audit entry, runs `work`, and adds the result to the entry. Without the entry, `work` does not run.
+    /// Writes an audit entry, runs `work`, and adds the result. If the entry cannot be written, `work` does not run.
     pub(super) async fn audited<T>(
         &self,
         by: &str,

@@ -9,14 +9,14 @@ use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, Filter, Page};
 use crate::db::{InboxDatabase, OutboxEntry, OutboxRows, OutboxSize, OutboxState};
 
-/// How many messages one transaction changes.
+/// The number of messages changed per transaction.
 const BATCH_SIZE: u32 = 1000;
 
 const SUBJECT: &str = "the outbox";
 
-/// Lists, retries, redirects and discards messages that the relay has not sent. Created by [`Admin::outbox`].
+/// A handle for managing unsent outbox messages. Created by [`Admin::outbox`].
 ///
-/// The [guide](crate::guide::outbox) explains how a message becomes a dead letter of the outbox.
+/// The [guide](crate::guide::outbox) explains when an outbox message is dead-lettered.
 ///
 /// # Examples
 ///
@@ -47,7 +47,9 @@ impl<Db: InboxDatabase> Outbox<Db> {
         self.read(|rows| Box::pin(rows.size())).await
     }
 
-    /// Returns one page of the messages in a state, oldest first. The filter may have `after` and `limit`.
+    /// Returns one page of the messages in the given state, oldest first.
+    ///
+    /// The filter supports `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -88,13 +90,14 @@ impl<Db: InboxDatabase> Outbox<Db> {
         Ok(self.unsent_ids(destination).await?.len() as u64)
     }
 
-    /// Makes a message due now: a dead letter, or one that waits for its next attempt or the end of its delay.
+    /// Makes a dead or delayed message due immediately.
     ///
-    /// A relay sends it at its next poll, followed by the messages that waited for it.
+    /// This includes a message that is waiting for its next attempt. A relay sends the message at its next poll,
+    /// followed by any messages that it was blocking.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotInOutbox`], or an error if a statement fails.
+    /// Returns [`AdminError::NotInOutbox`] if there is no such message, or an error if a statement fails.
     pub async fn retry(&self, id: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
             let wanted = "dead or delayed message";
@@ -109,30 +112,38 @@ impl<Db: InboxDatabase> Outbox<Db> {
             .await
     }
 
-    /// [Retries](Self::retry) every dead letter, and returns their number.
+    /// [Retries](Self::retry) all dead letters in the outbox, and returns how many there were.
     ///
     /// # Errors
     ///
     /// Returns an error if a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the messages that were already changed stay due. Call it again to retry the rest.
     pub async fn retry_all(&self, by: &str) -> Result<u64, AdminError> {
         let work = async {
             self.retry_ids(&self.ids(OutboxState::Dead, None).await?)
                 .await
         };
-        let action = "retry all dead letters of the outbox".to_owned();
+        let action = "retry all dead letters in the outbox".to_owned();
         self.admin
             .audited(by, action, work, |count| format!("{count} due now"))
             .await
     }
 
-    /// Changes the destination of all unsent messages from `from` to `to`, and returns their number.
+    /// Changes the destination of unsent messages from `from` to `to`, and returns how many were changed.
     ///
-    /// The messages keep their ids and their order. Dead letters among them are retried. A message that is being sent
-    /// may still go to `from`. Correct the code that publishes to `from` first.
+    /// Fix the code that publishes to `from` before you call this. The messages keep their ids and their order, and
+    /// dead letters are retried. A message that a relay is already sending may still go to `from`.
     ///
     /// # Errors
     ///
     /// Returns an error if `to` is invalid, relays hold the outbox lock for too long, or a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, some messages may already be redirected. Call it again to redirect the rest.
     pub async fn redirect(&self, from: &str, to: &str, by: &str) -> Result<u64, AdminError> {
         check_text("destination", to, MAX_DESTINATION_BYTES)?;
         let work = async {
@@ -151,13 +162,14 @@ impl<Db: InboxDatabase> Outbox<Db> {
             .await
     }
 
-    /// Deletes an unsent message, so that the later messages of its key can be sent.
+    /// Deletes an unsent message, which unblocks later messages with the same key.
     ///
-    /// A message that was published without a confirmation may have reached the broker anyway.
+    /// If an earlier attempt to send the message was not confirmed, the broker may have received it anyway.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotInOutbox`], or an error if relays hold the outbox lock for too long or a statement fails.
+    /// Returns [`AdminError::NotInOutbox`] if there is no such message. Also returns an error if relays hold the outbox
+    /// lock for too long or a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
             let writing = self.admin.write(SUBJECT, move |session, _| {

@@ -10,7 +10,7 @@ use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::observe::Clock;
 use crate::settings::PurgePolicy;
 
-/// The number at which counting stops, for each table.
+/// The maximum number of rows counted per table.
 const MAX_COUNT: u64 = 1_000_000;
 
 /// The result of [`Admin::count_expired`].
@@ -21,7 +21,7 @@ pub struct Expired {
     pub rows: u64,
     /// Whether there may be more, because counting stops at 1,000,000 rows for each table.
     pub is_capped: bool,
-    /// How long claims are kept, if an inbox has recorded that.
+    /// How long claims are kept, or `None` if no inbox has recorded a retention for them.
     pub claim_retention: Option<Duration>,
 }
 
@@ -30,7 +30,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NoRetention`], or an error if a query fails.
+    /// Returns [`AdminError::NoRetention`] if no inbox has recorded its retention, or an error if a query fails.
     pub async fn count_expired(&self) -> Result<Expired, AdminError> {
         let mut expired = Expired::default();
         for (rows, retention, cutoff) in self.cutoffs().await? {
@@ -51,14 +51,31 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok(expired)
     }
 
-    /// Deletes the rows that are older than their retention, and returns their number.
+    /// Deletes expired rows, and returns how many were deleted.
     ///
-    /// Uses the longest retention that any inbox has recorded, because a shorter one would let redeliveries run twice.
-    /// Rows that an open dead letter or a waiting message needs are kept.
+    /// This uses the longest retention that any inbox has recorded, because a shorter one could let a redelivered
+    /// message run twice. Rows are kept if an open dead letter or a waiting message needs them. `progress` is called
+    /// between batches.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NoRetention`], or an error if a statement fails.
+    /// Returns [`AdminError::NoRetention`] if no inbox has recorded its retention, or an error if a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the batches that were already deleted stay deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// if admin.count_expired().await?.rows > 0 {
+    ///     let deleted = admin.purge("ada", |progress| println!("{progress}")).await?;
+    ///     println!("deleted {deleted} rows");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn purge(
         &self,
         by: &str,
@@ -96,7 +113,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
     }
 
-    /// Returns the retention of each kind of row, and its cutoff by the earlier of the database's and the local clock.
+    /// Returns the retention and cutoff for each kind of row, using the earlier of the database and local clocks.
     async fn cutoffs(&self) -> Result<Vec<(PurgeTarget, Duration, SystemTime)>, AdminError> {
         let retentions = self
             .read(|conn, statements| Box::pin(Retentions::read::<Db>(conn, *statements)))

@@ -5,12 +5,26 @@ use std::fmt;
 use super::AdminError;
 
 /// One page of a list.
+///
+/// # Examples
+///
+/// ```no_run
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let mut next = Some(Filter::new());
+/// while let Some(filter) = next {
+///     let page = admin.dead_letters().list(&filter).await?;
+///     println!("{} dead letters", page.entries.len());
+///     next = page.next.map(|id| filter.after(id));
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Page<T> {
-    /// The entries.
+    /// The entries on this page.
     pub entries: Vec<T>,
-    /// The value to pass to [`Filter::after`](super::Filter::after) for the next page. `None` on the last page.
+    /// The value to pass to [`Filter::after`](super::Filter::after) for the next page, or `None` on the last page.
     pub next: Option<i64>,
 }
 
@@ -40,7 +54,7 @@ impl fmt::Display for Progress {
     }
 }
 
-/// The result of replaying or discarding many dead letters.
+/// The result of replaying or discarding dead letters in bulk.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct BulkReport {

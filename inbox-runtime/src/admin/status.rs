@@ -9,13 +9,13 @@ use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
 use crate::settings::Subscription;
 
-/// How many minutes of history a status has.
+/// The length of a consumer's history.
 const MINUTES: usize = 60;
 
 /// How long a process is listed after its last report, and how long table statistics are reused.
 const MAX_AGE: Duration = Duration::from_mins(10);
 
-/// The lags that raise an alert.
+/// A longer lag raises an alert.
 const MAX_OUTBOX_LAG: Duration = Duration::from_mins(1);
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
@@ -25,8 +25,9 @@ const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 pub struct Status {
     /// The problems that need an operator's attention, one sentence each.
     pub alerts: Vec<String>,
-    /// The subscriptions for which no running process has received a message since it started. That is normal for a
-    /// rare type, but may also indicate a wrong `on`, `from` or queue name.
+    /// The subscriptions that have received no messages since the running processes started.
+    ///
+    /// This is normal for a rare message type, but it can also indicate a wrong `on`, `from` or queue name.
     pub unused_subscriptions: Vec<Subscription>,
     /// The current number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
@@ -42,9 +43,9 @@ pub struct Status {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsumerStatus {
-    /// The number of running processes that have this consumer.
+    /// The number of processes that are running this consumer.
     pub processes: u64,
-    /// The number of messages currently processed per second.
+    /// The current throughput, in messages processed per second.
     pub per_second: f64,
     /// The counts for each of the last 60 minutes. The last one is the current minute.
     pub minutes: [MessageCounts; MINUTES],
@@ -66,29 +67,29 @@ impl ConsumerStatus {
 pub struct ProcessStatus {
     /// The host name, the process id and a random suffix.
     pub name: String,
-    /// Whether the process is running.
+    /// Whether the process is running, stopped or silent.
     pub state: ProcessState,
-    /// When it last reported, by the database's clock.
+    /// When the process last reported, according to the database's clock.
     pub reported_at: SystemTime,
-    /// Its sources, and whether each one was up.
+    /// The name of each source, and whether it was up.
     pub sources: BTreeMap<String, bool>,
-    /// Its consumers.
+    /// The names of the consumers that the process runs.
     pub consumers: Vec<String>,
-    /// Whether it runs an outbox relay.
+    /// Whether the process runs an outbox relay.
     pub has_relay: bool,
-    /// Its [`Health::alerts`](crate::monitor::Health::alerts).
+    /// The process's [`Health::alerts`](crate::monitor::Health::alerts).
     pub alerts: Vec<String>,
 }
 
-/// Whether a process is running.
+/// The state of a process, inferred from its reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProcessState {
-    /// Its reports arrive on time.
+    /// The process is reporting on time.
     Running,
-    /// It shut down.
+    /// The process has shut down.
     Stopped,
-    /// Its reports ended without a shutdown. It was killed, hangs, or cannot reach the database.
+    /// The process stopped reporting without shutting down. It was killed, is frozen, or cannot reach the database.
     Silent,
 }
 
@@ -106,16 +107,28 @@ pub struct TableStats {
     pub oldest: Option<Duration>,
     /// The longest retention that an inbox has recorded for this table.
     pub retention: Option<Duration>,
-    /// How long the oldest row has been due for the purge. `None` if the retention is unknown.
+    /// How long the oldest row has been due for purging, or `None` if the retention is unknown.
     pub purge_lag: Option<Duration>,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Returns what is running, what is waiting and what needs attention, across all processes.
+    /// Returns the alerts, backlog and recent activity of all processes.
     ///
     /// # Errors
     ///
     /// Returns an error if a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let status = admin.status().await?;
+    /// for (name, consumer) in &status.consumers {
+    ///     println!("{name}: {} processed in the last hour", consumer.last_hour().processed);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn status(&self) -> Result<Status, AdminError> {
         let now = self.now().await?;
         let counting = self.read(|conn, statements| {
@@ -139,14 +152,16 @@ impl<Db: InboxDatabase> Admin<Db> {
             if consumer.paused_at.is_some() {
                 let (name, by) = (consumer.name, consumer.paused_by.unwrap_or_default());
                 status.alerts.push(format!(
-                    "the consumer `{name}` was paused by {by:?}; continue with `inbox consumers resume {name}`"
+                    "the consumer `{name}` was paused by {by:?}; run `inbox consumers resume {name}` to resume it"
                 ));
             }
         }
         Ok(status)
     }
 
-    /// Measures the tables now.
+    /// Measures and returns the current size of each table.
+    ///
+    /// This can be slow for large tables. [`Status::tables`] has cached values.
     ///
     /// # Errors
     ///
@@ -283,7 +298,7 @@ impl Status {
         let named = self.consumers.iter().filter(|(name, _)| !name.is_empty());
         for (name, _) in named.filter(|(_, consumer)| consumer.processes == 0) {
             alerts.push(format!(
-                "no process runs the consumer `{name}` anymore; if that is intended, this alert ends after an hour"
+                "no process is running the consumer `{name}`; if that is intended, this alert clears after an hour"
             ));
         }
         let mut alert_if =
@@ -295,7 +310,7 @@ impl Status {
         );
         alert_if(
             unfinished.dead_letters > 0,
-            "dead letters wait for a decision",
+            "there are open dead letters; replay or discard them",
         );
         alert_if(
             unfinished.blocked_keys > 0,
@@ -304,13 +319,14 @@ impl Status {
         alert_if(unfinished.outbox.dead > 0, "the outbox has dead letters");
         alert_if(
             unfinished.outbox.lag > MAX_OUTBOX_LAG,
-            "the outbox is behind: check that a relay runs, its broker is up and the destinations exist (see `inbox outbox redirect`)",
+            "the outbox is lagging; check that a relay is running, its broker is up, and the destinations exist (see \
+             `inbox outbox redirect`)",
         );
         alert_if(
             self.tables
                 .iter()
                 .any(|table| table.purge_lag > Some(MAX_PURGE_LAG)),
-            "the purge is more than an hour behind, so the tables grow",
+            "the purge is more than an hour behind, so the tables are growing",
         );
         alerts
     }

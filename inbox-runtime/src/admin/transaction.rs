@@ -1,7 +1,7 @@
 //! How `Admin` uses connections: reads, and transactions that are retried after a conflict.
 //!
-//! The callbacks take an unused second parameter. Its type tells the compiler that everything they borrow outlives the
-//! future that they return.
+//! The callbacks take an unused second parameter, whose type tells the compiler that their borrows outlive the returned
+//! future.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::db::{InboxDatabase, Session, StoredRows};
 /// How long a COMMIT may take before its outcome counts as unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a transaction is tried if it conflicts with another one.
+/// The maximum number of tries for a transaction that conflicts with another one.
 const MAX_TRIES: usize = 3;
 
 impl<Db: InboxDatabase> Admin<Db> {
@@ -71,7 +71,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         .await
     }
 
-    /// Runs a `transaction` that begins and commits itself, and rolls back whatever it leaves open.
+    /// Runs `transaction`, which issues its own BEGIN and COMMIT. Rolls back if it leaves the transaction open.
     pub(super) async fn with_session<'a, T>(
         &'a self,
         subject: &str,

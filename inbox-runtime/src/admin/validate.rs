@@ -2,7 +2,6 @@
 
 use super::{AdminError, Filter};
 
-/// The maximum length of a name, in bytes.
 pub(super) const MAX_NAME_BYTES: usize = 255;
 
 /// Rejects a filter with a condition that is not in any of the `supported` lists.
@@ -25,7 +24,7 @@ pub(super) fn check_name(by: &str) -> Result<(), AdminError> {
     check_text("operator name", by, MAX_NAME_BYTES)
 }
 
-/// Rejects a text that is blank or cannot be stored unchanged.
+/// Rejects text that is blank or cannot be stored unchanged.
 pub(super) fn check_text(
     what: &'static str,
     text: &str,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use inbox_runtime::cli::{Command, Database};
 
-// Here and not in the library, so that nobody else compiles it for three databases.
+// Instantiated here, so that applications using the library do not compile the CLI for three databases.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     match Command::from_arguments() {

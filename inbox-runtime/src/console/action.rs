@@ -1,4 +1,4 @@
-//! The changes that the CLI and the dashboard offer, their confirmation questions, and the `Admin` calls behind them.
+//! The actions that the CLI and the dashboard offer, with their confirmation prompts and `Admin` calls.
 
 use std::time::SystemTime;
 
@@ -39,7 +39,7 @@ pub(super) enum Action {
     Purge,
 }
 
-/// What a bulk or irreversible action would do.
+/// A description of a bulk or irreversible action, for the confirmation prompt.
 pub(super) struct Confirmation {
     /// For example "replay 12 dead letters".
     pub(super) text: String,
@@ -49,7 +49,7 @@ pub(super) struct Confirmation {
 pub(super) struct Outcome {
     pub(super) text: String,
     pub(super) changed: u64,
-    /// Why single entries of a bulk action could not be changed.
+    /// One error for each entry that a bulk action could not change.
     pub(super) errors: Vec<String>,
 }
 
@@ -63,7 +63,7 @@ impl Action {
         }
     }
 
-    /// Excludes messages that fail or are processed after `time`, such as while the operator reads the question.
+    /// Excludes messages that fail or are processed after `time`, for example while the operator reads the prompt.
     pub(super) fn limit_to(mut self, time: SystemTime) -> Self {
         if let Self::ReplayAll(filter)
         | Self::DiscardAll(filter)
@@ -74,7 +74,7 @@ impl Action {
         self
     }
 
-    /// Returns what the operator must confirm, or `None` if the action is harmless.
+    /// Returns the confirmation prompt, or `None` if the action does not need one.
     pub(super) async fn confirmation<Db: InboxDatabase>(
         &self,
         admin: &Admin<Db>,
@@ -98,7 +98,7 @@ impl Action {
             }
             Self::RetryNow { .. } => format!("retry {} now", counted("waiting message")),
             Self::Skip(head) => {
-                format!("let the ordering key continue without message {head}, out of order")
+                format!("skip message {head} and run the later messages of its ordering key")
             }
             Self::ReplayProcessed { reason, .. } => {
                 let messages = counted("processed message");
@@ -106,11 +106,11 @@ impl Action {
             }
             Self::RetryAllOutbox => {
                 let more = or_more(count == OutboxSize::MAX_COUNT);
-                format!("retry {}{more} of the outbox", counted("dead letter"))
+                format!("retry {}{more} in the outbox", counted("dead letter"))
             }
             Self::RedirectOutbox { from, to } => {
                 let messages = counted("unsent message");
-                format!("send {messages} for `{from}` to `{to}` instead")
+                format!("redirect {messages} from `{from}` to `{to}`")
             }
             Self::DiscardOutbox(id) => {
                 format!("delete outbox message {id}, so that it is never sent")
@@ -143,7 +143,7 @@ impl Action {
         let (letters, messages, outbox) = (admin.dead_letters(), admin.messages(), admin.outbox());
         Ok(match self {
             Self::Replay(id) => letters.replay(*id, by).await?.into(),
-            // Two operators may have confirmed the same question.
+            // Two operators may have confirmed the same prompt.
             Self::ForceReplay(id) if !letters.get(*id).await?.entry.is_open() => {
                 Outcome::new(0, "already replayed, nothing changed".to_owned())
             }

@@ -1,11 +1,11 @@
-//! Formats values for display. Text from a message is escaped, so that it cannot control a terminal or hide other text.
+//! Formats values for display. Text from a message is escaped, so it cannot control a terminal or hide other text.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use inbox_core::Envelope;
 
-/// How much of a payload is shown.
+/// Longer payloads are truncated for display.
 const MAX_PAYLOAD_BYTES: usize = 256 << 10;
 const MAX_DUMP_BYTES: usize = 4 << 10;
 
@@ -15,7 +15,7 @@ pub(super) fn needs_escape(character: char) -> bool {
         || matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes a text and keeps it on one line.
+/// Escapes text, including its line breaks.
 pub(super) fn line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
@@ -27,7 +27,7 @@ pub(super) fn line(text: &str) -> String {
     shown
 }
 
-/// Escapes a text and keeps its line breaks.
+/// Escapes text, but keeps its line breaks.
 pub(super) fn lines(text: &str) -> String {
     Vec::from_iter(text.split('\n').map(line)).join("\n")
 }
@@ -51,7 +51,7 @@ pub(super) fn payload(envelope: &Envelope) -> String {
         ),
     };
     if shown < bytes.len() {
-        let _ = write!(text, "\n[and {} bytes more]", bytes.len() - shown);
+        let _ = write!(text, "\n[{} more bytes]", bytes.len() - shown);
     }
     text
 }
@@ -118,7 +118,7 @@ fn dump(bytes: &[u8]) -> String {
     Vec::from_iter(bytes.chunks(16).enumerate().map(row)).join("\n")
 }
 
-/// `1,234,567`
+/// Formats a number like `1,234,567`.
 pub(super) fn number(number: u64) -> String {
     match number {
         ..1000 => number.to_string(),
@@ -126,7 +126,7 @@ pub(super) fn number(number: u64) -> String {
     }
 }
 
-/// `1.2 MB`
+/// Formats a size like `1.2 MB`.
 pub(super) fn bytes(bytes: u64) -> String {
     let unit = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")]
         .into_iter()
@@ -136,7 +136,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     })
 }
 
-/// `5 min`: in the largest unit that gives a value of at least two.
+/// Formats a duration like `5 min`, in the largest unit that gives a value of at least two.
 pub(super) fn span(time: Duration) -> String {
     let seconds = time.as_secs();
     let unit = [(86_400, "days"), (3600, "h"), (60, "min")]

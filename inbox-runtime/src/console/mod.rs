@@ -1,4 +1,4 @@
-//! The CLI and the dashboard. Both show the same tables and offer the same actions, using only the public API of `Admin`.
+//! The CLI and the dashboard. They share their tables and actions, and use only the public API of `Admin`.
 #![cfg_attr(not(feature = "cli"), expect(dead_code))]
 
 mod action;

@@ -1,10 +1,10 @@
-//! A table of values, which the terminal, JSON and the dashboard each show in their own way.
+//! A table of values that can be rendered as text, JSON or HTML.
 
 use std::time::{Duration, SystemTime};
 
 use super::format;
 
-/// How many characters of a cell a list shows.
+/// Longer cells are truncated in lists.
 const MAX_TEXT_CHARS: usize = 200;
 
 pub(super) struct Table {
@@ -51,13 +51,13 @@ impl Table {
 
 pub(super) enum Cell {
     Empty,
-    /// The id that an action takes.
+    /// An id that can be passed to an action.
     Id(i64),
     Text(String),
     /// The name of a state, and whether the state is healthy.
     State(&'static str, bool),
     Number(u64),
-    /// A count that stops at 100,000.
+    /// A count that is capped at 100,000.
     Count(u64),
     Rate(f64),
     Bytes(u64),

@@ -55,7 +55,7 @@ pub(super) fn consumers(status: &Status) -> Table {
         ]
     });
     Table::new(
-        "Consumers, in the last hour",
+        "Consumers (last hour)",
         "No inbox has reported in the last hour.",
         rows,
     )
@@ -91,7 +91,7 @@ pub(super) fn unused_subscriptions(status: &Status) -> Table {
         ]
     });
     Table::new(
-        "Subscriptions without messages since the running processes started",
+        "Subscriptions with no messages since startup",
         "None.",
         rows,
     )
@@ -127,7 +127,7 @@ pub(super) fn processes(status: &Status) -> Table {
     });
     Table::new(
         "Processes",
-        "None has reported in the last ten minutes.",
+        "No process has reported in the last ten minutes.",
         rows,
     )
 }
@@ -185,17 +185,17 @@ pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
             ("failure", Cell::text(&entry.failure)),
         ]
     });
-    Table::new("Dead letters", "There are none.", rows)
+    Table::new("Dead letters", "No dead letters.", rows)
 }
 
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
     let state = match (entry.is_open(), is_processed) {
-        (true, _) if entry.replays > 0 => State("open: it failed again after its replay", false),
+        (true, _) if entry.replays > 0 => State("open (failed again after a replay)", false),
         (true, _) => State("open", false),
         (false, Some(true)) => State("replayed and processed", true),
-        (false, Some(false)) => Cell::text("replayed, and waits for its handler"),
+        (false, Some(false)) => Cell::text("replayed, not yet processed"),
         (false, None) if entry.message_id.is_none() => {
-            Cell::text("replayed; if that fails, it gets a new id")
+            Cell::text("replayed (a failure creates a new dead letter)")
         }
         (false, None) => Cell::text("replayed"),
     };
@@ -223,23 +223,26 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     use DeadLetterReason as R;
     match entry.reason.parse() {
         Ok(R::InvalidId) => {
-            "If it has an id elsewhere, correct the handler's `id`, then replay it. Else have it sent again with one, and discard this."
+            "If the message has an id in another place, fix the handler's `id` option and replay it. Otherwise, \
+             resend the message with an id and discard this dead letter."
         }
         Ok(R::UnknownType) if entry.message_type.is_none() => {
-            "Its producer has set no type where the source reads it: the guide's chapter on producers has the place for each \
-             broker. Have it sent again with one, then discard this."
+            "The source found no message type. The guide's chapter on producers shows where to set it for each \
+             broker. Resend the message with a type, then discard this dead letter."
         }
-        Ok(R::UnknownType) => "Deploy a handler that takes its type, then replay it.",
+        Ok(R::UnknownType) => "Deploy a handler for this message type, then replay the message.",
         Ok(R::Blocked) => {
-            "Another dead letter has its id. Discard the wrong one of the two, and replay the other."
+            "Another dead letter has the same message id. Discard the wrong one and replay the other."
         }
         Ok(R::HandlerCommitted) => {
-            "Its effect may be half done. Look at the data, then replay it by force or discard it."
+            "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
+             the message."
         }
         Ok(R::Collision) => {
-            "Another message was processed under its id. Repair the producer, then replay it by force or discard it."
+            "A different message with the same id was processed. Fix the producer, then force a replay or discard \
+             this message."
         }
-        _ => "Repair the cause, then replay it. If it fails again, it comes back here.",
+        _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
     }
 }
 
@@ -260,11 +263,7 @@ pub(super) fn headers(envelope: &Envelope) -> Table {
         }
     });
     let row = |(name, value)| [("name", Cell::text(name)), ("value", Cell::text(value))];
-    Table::new(
-        "Headers",
-        "It has none.",
-        properties.chain(headers).map(row),
-    )
+    Table::new("Headers", "No headers.", properties.chain(headers).map(row))
 }
 
 pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
@@ -279,7 +278,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Waiting for their next attempt", "There are none.", rows)
+    Table::new("Waiting messages", "No messages are waiting.", rows)
 }
 
 pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
@@ -295,7 +294,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
             ("failure", letter.map(|letter| &letter.failure).into()),
         ]
     });
-    Table::new("Blocked ordering keys", "There are none.", rows)
+    Table::new("Blocked ordering keys", "No keys are blocked.", rows)
 }
 
 pub(super) fn stored(entries: &[StoredEntry]) -> Table {
@@ -307,7 +306,7 @@ pub(super) fn stored(entries: &[StoredEntry]) -> Table {
             ("type", entry.message_type.as_ref().into()),
         ]
     });
-    Table::new("Processed stored messages", "There are none.", rows)
+    Table::new("Processed stored messages", "No messages found.", rows)
 }
 
 /// The states of unsent messages with their names, the most urgent first.
@@ -334,5 +333,5 @@ pub(super) fn outbox(entries: &[(&'static str, OutboxEntry)]) -> Table {
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Outbox", "Nothing is unsent.", rows)
+    Table::new("Outbox", "No unsent messages.", rows)
 }

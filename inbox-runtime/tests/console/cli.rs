@@ -119,7 +119,7 @@ on_each_database! {
 
         scene.running.stop().await;
         let status = asked(url, "status", 1).await;
-        assert!(status["alerts"].to_string().contains("no process runs the consumer `billing`"), "{status}");
+        assert!(status["alerts"].to_string().contains("no process is running the consumer `billing`"), "{status}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -143,7 +143,7 @@ on_each_database! {
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
         Db::run(pool, "DELETE FROM inbox_consumers").await;
-        assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has stored its retention"));
+        assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has recorded its retention"));
 
         let [charge, _] = Db::handlers();
         let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
@@ -184,7 +184,7 @@ async fn a_mistake_is_named_without_the_password() {
         (
             "postgres://ada:secret@127.0.0.1:1/db",
             "status",
-            "cannot be reached",
+            "cannot connect to the database",
         ),
         ("postgres://ada:secret@db", "dead-letters replay", "<ID>"),
         (

@@ -156,7 +156,7 @@ mod slow {
         .await;
 
         browser.go(&url).await;
-        browser.sees("dead letters wait for a decision").await;
+        browser.sees("there are open dead letters").await;
         browser.click("dead letters", "").await;
         browser.sees("<img src=x onerror=alert(1)>").await;
         browser.enter("consumer", "billing").await;
@@ -193,7 +193,7 @@ mod slow {
                 .await;
         }
         browser.click("Skip", "bad-3").await;
-        browser.click("Yes, do it", "").await;
+        browser.click("Confirm", "").await;
         scene.until(1, "ledger WHERE msg_id = 'ok-3'").await;
         browser.click("Outbox", "").await;
         browser.click("Retry", "receipts").await;
@@ -203,11 +203,11 @@ mod slow {
         browser.click("Dead letters", "").await;
         browser.click("Discard all", "").await;
         browser
-            .sees("permanently delete 2 dead letters (no filter), in the name of ada")
+            .sees("permanently delete 2 dead letters (no filter). The audit log will show ada as the operator")
             .await;
         let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
         Postgres::run(&scene.sandbox.pool, fails_again).await;
-        browser.click("Yes, do it", "").await;
+        browser.click("Confirm", "").await;
         browser.sees("2 changed").await;
         scene
             .until(

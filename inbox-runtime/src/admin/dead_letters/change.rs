@@ -46,8 +46,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// Claims the message first and withdraws the claim at the end. No copy can be in flight meanwhile, and only the claim
-    /// decides whether the message was processed.
+    /// Holds the message's claim until just before the commit. This keeps other copies from running in the meantime,
+    /// and only the claim can tell whether the message was processed.
     async fn try_replay(
         &self,
         session: &mut Session<Db>,
@@ -85,7 +85,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         session.dead_letters().mark_replayed(id, by).await?;
         match key {
             Some(key) if force == Force::No => session.withdraw_claim(key).await?,
-            // A claim may have been made since the first delete.
+            // Another process may have claimed the message since the first delete.
             Some(key) => drop(session.delete_claim(key).await?),
             None => {}
         }
@@ -107,7 +107,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         // After a replay, the attempt count belongs to the replayed message.
         let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
-        // The claim keeps others from parking or dead-lettering a message with this id meanwhile.
+        // The claim keeps other processes from parking or dead-lettering a message with this id.
         let is_claimed = match key {
             Some(key) => self.claim(session, id, key).await?,
             None => false,
@@ -125,7 +125,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         {
             session.dead_letters().reset_attempts(key).await?;
         }
-        // A failed replay may have reopened the dead letter since it was read. It is then the only copy of the message.
+        // A failed replay may have reopened the dead letter, which is then the only copy of the message.
         let locked = session.dead_letters().lock(id).await?;
         if locked
             .ok_or(AdminError::DeadLetterNotFound { id })?
@@ -165,7 +165,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         entry.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Begins a transaction with the message's claim. Returns `false`, with no transaction open, if it was processed.
+    /// Begins a transaction by claiming the message. Returns `false`, with no transaction open, if a claim exists.
     async fn claim(
         &self,
         session: &mut Session<Db>,
@@ -207,7 +207,7 @@ fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> 
                 id: entry.id,
                 reason,
                 explanation: if reason == DeadLetterReason::HandlerCommitted {
-                    "its handler committed by itself, so some or all of its effect may already exist"
+                    "its handler committed the transaction, so some or all of its writes may already exist"
                 } else {
                     "a message with the same id and a different payload was processed"
                 },

@@ -22,7 +22,7 @@ const CONDITIONS: &[&str] = &[
     "as_of",
 ];
 
-/// Lists, replays and discards dead letters. Created by [`Admin::dead_letters`].
+/// A handle for listing, replaying and discarding dead letters. Created by [`Admin::dead_letters`].
 ///
 /// A message that fails permanently is stored as a dead letter, with its original bytes and the reason. It stays until
 /// an operator replays or discards it.
@@ -32,11 +32,27 @@ const CONDITIONS: &[&str] = &[
 /// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
 /// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
 /// | `blocked` | Another open dead letter has the same id. | Discard the wrong one and replay the other. |
-/// | `invalid_id` | The message has no usable id, so each delivery gets its own dead letter. | Correct the handler's `id` and replay, or resend it with an id and discard. |
-/// | `handler_committed` | The handler committed by itself, so its effect may be partial. | Check the data, then force a replay or discard. |
-/// | `collision` | A different message with the same id was processed. | Fix the producer, then force a replay or discard. |
+/// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
+/// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
+/// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
 ///
-/// Methods with a [`Filter`] support `consumer`, `source`, `reason`, `message_type`, `message_ids`, `state` and `as_of`.
+/// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
+///
+/// Methods that take a [`Filter`] support the conditions `consumer`, `source`, `reason`, `message_type`, `message_ids`,
+/// `state` and `as_of`.
+///
+/// # Examples
+///
+/// ```no_run
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let letter = admin.dead_letters().get(7).await?;
+/// println!("{}: {}", letter.entry.reason, letter.entry.failure);
+///
+/// // After fixing the cause:
+/// admin.dead_letters().replay(7, "ada").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct DeadLetters<Db: InboxDatabase> {
     pub(super) admin: Admin<Db>,
@@ -46,7 +62,7 @@ pub struct DeadLetters<Db: InboxDatabase> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReplayOutcome {
-    /// The message is queued and due.
+    /// The message was queued, and a running inbox will pick it up.
     Queued,
     /// The message is already waiting or in flight. Nothing was changed.
     AlreadyQueued,
@@ -57,7 +73,7 @@ pub enum ReplayOutcome {
 impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Returns one page of dead letters without their payloads, newest first.
     ///
-    /// The filter may also have `oldest_first`, `after` and `limit`.
+    /// The filter also supports `oldest_first`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -76,7 +92,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }))
     }
 
-    /// Counts dead letters. If the filter has a `limit`, counting stops there, which keeps it fast on a large table.
+    /// Counts the matching dead letters.
+    ///
+    /// If the filter has a `limit`, counting stops at that number, which keeps the query fast on a large table.
     ///
     /// # Errors
     ///
@@ -102,7 +120,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Returns whether a dead letter's message id has been processed, or `None` if it has no consumer or no valid id.
+    /// Checks whether a message with this dead letter's id has been processed.
+    ///
+    /// Returns `None` if the dead letter has no consumer or no valid message id.
     ///
     /// # Errors
     ///
@@ -121,17 +141,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         reading.await.map(Some)
     }
 
-    /// Queues a dead letter's message in the database, where a running inbox picks it up with a fresh set of attempts.
+    /// Queues a dead letter's message for another run, with its attempt count reset.
     ///
-    /// The dead letter is closed, and reopens if the message fails permanently again. Replaying twice is safe.
+    /// The message waits in the database until a running inbox picks it up. The dead letter is closed, and reopens if
+    /// the message fails permanently again. Replaying twice is safe.
     ///
-    /// A dead letter without a consumer is routed again, and one without a usable id is identified again. A stored
-    /// message runs before those messages of its ordering key that have not started.
+    /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
+    /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NeedsForce`] if the message has a claim, and [`AdminError::Conflict`] if another open dead
-    /// letter has the same message id. Also fails if the dead letter does not exist or a statement fails.
+    /// Returns [`AdminError::NeedsForce`] if the reason is `handler_committed` or `collision`, and
+    /// [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns an error
+    /// if the dead letter does not exist or a statement fails.
     pub async fn replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
         let action = format!("replay dead letter {id}");
         let work = self.replay_one(id, by, Force::No);
@@ -149,9 +171,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Errors
     ///
-    /// Fails like [`replay`](Self::replay), but never with [`AdminError::NeedsForce`].
+    /// Returns the same errors as [`replay`](Self::replay), except for [`AdminError::NeedsForce`].
     pub async fn force_replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
-        let action = format!("replay dead letter {id} by force");
+        let action = format!("force-replay dead letter {id}");
         let work = self.replay_one(id, by, Force::Yes);
         self.admin
             .audited(by, action, work, ToString::to_string)
@@ -160,14 +182,16 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 
     /// Deletes a dead letter, its message and the message's attempt count.
     ///
-    /// If the message is delivered again it counts as new, unless it has a claim (`handler_committed`, `collision`). A
-    /// replay that is already queued still runs. An ordering key that the message blocked continues.
+    /// If the message is delivered again, it is treated as new, unless it has a claim (as it does after
+    /// `handler_committed` and `collision`). A replay that is already queued still runs. If the message was blocking an
+    /// ordering key, the key is unblocked.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::DeadLetterNotFound`], [`AdminError::Changed`], or an error if a statement fails.
+    /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
+    /// reopened or replayed during the call, or an error if a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
-        // Read first, because on SQLite the audit entry waits for the transaction that may be reopening this dead letter.
+        // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
         let action = format!("discard dead letter {id}");
         let work = self.discard_one(id, by, was_open);
@@ -176,12 +200,31 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// [Replays](Self::replay) every matching dead letter that exists at the start, oldest first, one transaction each.
+    /// [Replays](Self::replay) all matching dead letters, oldest first.
+    ///
+    /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
+    /// during the call are not included.
     ///
     /// # Errors
     ///
-    /// Returns an error if the filter is unsupported or the database fails. Errors that concern a single dead letter do
-    /// not stop the action, and are listed in the report.
+    /// Returns an error if the filter is unsupported or the database fails. An error that concerns only one dead letter
+    /// is added to [`BulkReport::errors`], and the remaining ones are still replayed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the dead letters that were already replayed stay queued. Call it again to replay the
+    /// rest.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let billing = Filter::new().consumer("billing");
+    /// let report = admin.dead_letters().replay_all(&billing, "ada", |progress| println!("{progress}")).await?;
+    /// println!("{report}"); // 12 changed, 0 skipped, 0 failed
+    /// # Ok(()) }
+    /// ```
     pub async fn replay_all(
         &self,
         filter: &Filter,
@@ -199,13 +242,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// [Discards](Self::discard) every matching dead letter that exists at the start, one transaction each.
+    /// [Discards](Self::discard) all matching dead letters, oldest first.
     ///
-    /// A dead letter that is reopened or replayed after it was selected is kept, and reported as [`AdminError::Changed`].
+    /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
+    /// during the call are not included. A dead letter that is reopened or replayed after it was selected is kept, and
+    /// reported as [`AdminError::Changed`].
     ///
     /// # Errors
     ///
-    /// Fails like [`replay_all`](Self::replay_all).
+    /// Returns the same errors as [`replay_all`](Self::replay_all).
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the dead letters that were already discarded stay deleted.
     pub async fn discard_all(
         &self,
         filter: &Filter,
@@ -269,7 +318,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 impl fmt::Display for ReplayOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Queued => "queued for a running inbox",
+            Self::Queued => "queued for replay",
             Self::AlreadyQueued => "already queued, nothing changed",
             Self::Duplicate => "already processed, nothing changed",
         })

@@ -22,11 +22,11 @@ pub(super) const STORED: &[&str] = &[
     "as_of",
 ];
 
-/// Manages the messages in `inbox_messages`. Created by [`Admin::messages`].
+/// A handle for managing the messages in `inbox_messages`. Created by [`Admin::messages`].
 ///
 /// - A **waiting** message is parked until its next attempt, or stored and not yet started.
-/// - In stored mode, a message that becomes a dead letter **blocks** its ordering key. It is called the key's *head*.
-/// - In stored mode, a **processed** message is kept for a while, so that you can [replay](Self::replay) it.
+/// - In stored mode, a dead-lettered message **blocks** its ordering key. That message is called the key's *head*.
+/// - In stored mode, a **processed** message is kept for its retention period, so you can [replay](Self::replay) it.
 ///
 /// Each of these actions unblocks an ordering key:
 ///
@@ -55,7 +55,9 @@ pub struct Messages<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Messages<Db> {
-    /// Lists waiting messages by consumer and due time. The filter may have `consumer`, `id` and `limit`.
+    /// Lists waiting messages, sorted by consumer and due time.
+    ///
+    /// The filter supports `consumer`, `id` and `limit`.
     ///
     /// # Errors
     ///
@@ -67,7 +69,9 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Counts the messages that [`retry_now`](Self::retry_now) would make due. The filter may have `consumer` and `id`.
+    /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
+    ///
+    /// The filter supports `consumer` and `id`.
     ///
     /// # Errors
     ///
@@ -79,13 +83,18 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Ends the retry delay of waiting messages, and returns their number. The filter may have `consumer` and `id`.
+    /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// A message that waits for its own `not_before` time keeps waiting.
+    /// The filter supports `consumer` and `id`. This only ends retry delays, so a message that is scheduled with
+    /// `not_before` keeps waiting. `progress` is called after each batch.
     ///
     /// # Errors
     ///
     /// Returns an error if the filter is unsupported or a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the messages that were already changed stay due.
     pub async fn retry_now(
         &self,
         filter: &Filter,
@@ -111,7 +120,9 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Returns one page of blocked ordering keys, oldest head first. The filter may have `consumer`, `after` and `limit`.
+    /// Returns one page of blocked ordering keys, oldest head first.
+    ///
+    /// The filter supports `consumer`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -131,12 +142,14 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// [Replays](super::DeadLetters::replay) the dead letter of a blocked key's [`head`](BlockedKey::head).
     ///
-    /// The waiting messages follow it. If it fails permanently again, the key is blocked again. After
-    /// [`ReplayOutcome::Duplicate`] the key is still blocked, so [`skip`](Self::skip) the head.
+    /// The key's waiting messages run after the head. If the head fails permanently again, it blocks the key again. If
+    /// the result is [`ReplayOutcome::Duplicate`], the key is still blocked, and you should [`skip`](Self::skip) the
+    /// head.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotBlocked`], [`AdminError::NoDeadLetter`], or an error of the replay.
+    /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, and [`AdminError::NoDeadLetter`] if it has no
+    /// open dead letter. Also returns the errors of [`DeadLetters::replay`](super::DeadLetters::replay).
     pub async fn resume(&self, head: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
         let work = async {
             let letter = self.blocked_by(head).await?.dead_letter;
@@ -152,13 +165,14 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Lets a blocked ordering key continue without its [`head`](BlockedKey::head).
+    /// Unblocks an ordering key without running its [`head`](BlockedKey::head).
     ///
     /// The dead letter stays open. If you replay it later, it runs out of order.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotBlocked`], so a repeated call never skips a second message, or an error if a statement fails.
+    /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, so calling this twice never skips a second
+    /// message. Also returns an error if a statement fails.
     pub async fn skip(&self, head: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
             let (key, subject) = (
@@ -190,8 +204,9 @@ impl<Db: InboxDatabase> Messages<Db> {
             .ok_or(AdminError::NotBlocked { head })
     }
 
-    /// Lists processed stored messages, newest first. The filter may have `limit` and the conditions of a
-    /// [`replay`](Self::replay).
+    /// Lists processed stored messages, newest first.
+    ///
+    /// The filter supports `limit` and the same conditions as [`replay`](Self::replay).
     ///
     /// # Errors
     ///
@@ -204,7 +219,9 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Counts the messages that a new [`replay`](Self::replay) would queue. A message counts once for each consumer.
+    /// Counts the messages that a new [`replay`](Self::replay) would queue.
+    ///
+    /// A message that is stored for several consumers counts once for each.
     ///
     /// # Errors
     ///

@@ -11,13 +11,13 @@ use crate::db::{
     Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Session,
 };
 
-/// How many messages one transaction queues.
+/// The number of messages queued per transaction.
 const BATCH_SIZE: usize = 500;
 
 /// The pause after a full batch, which lets workers write to a SQLite file.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The result of [`Messages::replay`]. Displays as one sentence.
+/// The result of [`Messages::replay`]. The `Display` output is a one-line summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayReport {
@@ -28,29 +28,37 @@ pub struct ReplayReport {
 }
 
 impl<Db: InboxDatabase> Messages<Db> {
-    /// Deletes the claims of processed stored messages and queues them, so that their handler runs **a second time**.
+    /// Queues processed stored messages again, so that their handler runs **a second time**.
     ///
-    /// The filter may have `consumer`, `message_type`, `message_ids`, `since`, `until` and `as_of`. Returns when all
-    /// messages are queued. Under one replay id each message is queued once, however often you call this. Messages that
-    /// were processed after the first call began are excluded.
+    /// This deletes the messages' claims, and returns when all of them are queued. The filter supports `consumer`,
+    /// `message_type`, `message_ids`, `since`, `until` and `as_of`. `progress` is called after each batch.
     ///
-    /// - **The first effect is not undone.** The handler must overwrite or correct what it wrote. A handler that adds to
-    ///   a balance adds again.
-    /// - **The [`IdempotencyKey`](crate::IdempotencyKey) stays the same.** A service that remembers it does not act
-    ///   again. One that has forgotten it does. To repeat a call on purpose, rename its step.
-    /// - The replayed messages of an ordering key run in their original order, before those that have not started.
-    ///   **A newer message may have run before them**, so a handler that overwrites should compare versions.
+    /// Each message is queued only once per replay id, so it is safe to repeat the call. Messages that were processed
+    /// after the first call began are not included.
+    ///
+    /// - **The first run is not undone.** The handler must overwrite or correct its earlier writes. For example, a
+    ///   handler that adds to a balance adds the amount again.
+    /// - **The [`IdempotencyKey`](crate::IdempotencyKey) stays the same.** An external service ignores the repeated
+    ///   call only if it still remembers the key. To repeat a call deliberately, rename its step.
+    /// - **Newer messages may already have run,** so a handler that overwrites data should compare versions. Within an
+    ///   ordering key, replayed messages run in their original order, ahead of the messages that are still waiting.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::ReplayIdUsed`], or an error if an argument is invalid or a statement fails. After an error
-    /// or a crash, call it again with the same id and filter, including the exact times, to queue the rest.
+    /// Returns [`AdminError::ReplayIdUsed`] if the replay id was used with a different filter, or an error if an
+    /// argument is invalid or a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// The replay records its position with each batch. After a cancellation, an error or a crash, call it again to
+    /// queue the remaining messages. Use the same id and the same filter, including the exact times.
     ///
     /// # Examples
     ///
     /// ```no_run
     /// # use inbox_runtime::{AdminError, Inbox, InboxDatabase};
-    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, deployed_at: std::time::SystemTime) -> Result<(), AdminError> {
+    /// # use std::time::SystemTime;
+    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, deployed_at: SystemTime) -> Result<(), AdminError> {
     /// use inbox_runtime::admin::{Filter, ReplayRequest};
     ///
     /// let filter = Filter::new().consumer("billing").since(deployed_at);
@@ -146,9 +154,9 @@ impl<Db: InboxDatabase> Messages<Db> {
         }
     }
 
-    /// Queues the batch that follows the record `seen`. An empty batch finishes the replay.
+    /// Queues the next batch after the position in `seen`. An empty batch finishes the replay.
     ///
-    /// Returns `None` if the purge or another replay took one of the rows, so the batch must be read again.
+    /// Returns `None` if the purge or another replay took one of the rows. The caller must then read the batch again.
     async fn queue_batch(
         &self,
         session: &mut Session<Db>,
@@ -194,7 +202,7 @@ impl fmt::Display for ReplayReport {
         write!(f, "replay {id:?} queued {queued} message{plural}")?;
         match self.record.messages.saturating_sub(queued) {
             0 => Ok(()),
-            before => write!(f, " now, and {before} before"),
+            before => write!(f, " (earlier calls queued {before})"),
         }
     }
 }

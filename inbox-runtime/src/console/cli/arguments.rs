@@ -1,4 +1,4 @@
-//! The command line. The comments here are its help.
+//! The CLI's arguments. The doc comments in this file are the help text.
 
 use std::time::SystemTime;
 
@@ -12,7 +12,10 @@ use crate::admin::{DeadLetterReason, Filter};
 #[command(
     name = "inbox",
     version,
-    after_help = "Exit status: 0 all is well; 1 something needs attention, was refused or was not confirmed; 2 it could not run."
+    after_help = "Exit status:\n  \
+        0  Success\n  \
+        1  Something needs attention, a bulk action partly failed, or a change was not confirmed\n  \
+        2  The command failed"
 )]
 pub(super) struct Arguments {
     #[command(subcommand)]
@@ -22,9 +25,9 @@ pub(super) struct Arguments {
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 pub(super) struct Options {
-    /// postgres://.., mysql://.. or sqlite:FILE
+    /// The database to connect to: postgres://.., mysql://.. or sqlite:FILE
     #[arg(
         long,
         global = true,
@@ -33,22 +36,22 @@ pub(super) struct Options {
         value_name = "URL"
     )]
     pub(super) database_url: Option<String>,
-    /// Print JSON, for programs
+    /// Print the result as one JSON object
     #[arg(long, global = true)]
     pub(super) json: bool,
-    /// Do not ask before a change
+    /// Skip the confirmation prompt
     #[arg(long, short, global = true)]
     pub(super) yes: bool,
-    /// Who makes the change [default: your login]
+    /// The operator name for the audit log [default: your login]
     #[arg(long, global = true, env = "INBOX_OPERATOR", value_name = "NAME")]
     pub(super) by: Option<String>,
-    /// The schema of the inbox's tables
+    /// The schema that contains the inbox tables
     #[arg(long, global = true, env = "INBOX_SCHEMA")]
     schema: Option<String>,
-    /// What the service gave to `Tables::prefix`
+    /// The table prefix, if the service sets `Tables::prefix`
     #[arg(long, global = true, env = "INBOX_PREFIX")]
     prefix: Option<String>,
-    /// What the service gave to `Tables::processed`
+    /// The name of the processed-messages table, if the service sets `Tables::processed`
     #[arg(
         long,
         global = true,
@@ -75,46 +78,47 @@ impl Options {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CliCommand {
-    /// What runs, what waits, and what needs attention
+    /// Show alerts, the backlog, and the state of each consumer and process
     Status,
-    /// Each consumer's retention, id rules and pause
+    /// List, pause and resume consumers
     #[command(subcommand)]
     Consumers(Consumers),
-    /// Messages that failed permanently
+    /// Inspect, replay and discard messages that failed permanently
     #[command(subcommand)]
     DeadLetters(DeadLetters),
-    /// Messages that wait for their next attempt
+    /// List and retry messages that are waiting for their next attempt
     #[command(subcommand)]
     Waiting(Waiting),
-    /// Ordering keys that are blocked by a dead letter
+    /// List and unblock ordering keys that are blocked by a dead letter
     #[command(subcommand)]
     Blocked(Blocked),
-    /// Stored messages that were processed
+    /// List and replay processed messages (stored mode only)
     #[command(subcommand)]
     Stored(Stored),
-    /// Messages that are not sent yet
+    /// List, retry, redirect and discard unsent outbox messages
     #[command(subcommand)]
     Outbox(Outbox),
     /// Serve the dashboard on localhost
     Dashboard {
+        /// The port to listen on
         #[arg(long, default_value_t = 7878)]
         port: u16,
-        /// Let the dashboard replay and discard. Every user of this machine can reach it
+        /// Enable actions such as replay and discard. There is no login, so every user on this machine can run them
         #[arg(long)]
         allow_changes: bool,
     },
     /// Show the size, daily growth and expected final size of each table
     Size,
-    /// Remove what is older than the retention that the inboxes have stored
+    /// Delete rows that are older than their retention
     Purge,
-    /// Run an inbox's startup checks on this database
+    /// Run the startup checks on this database
     Check,
     /// Create or upgrade the tables
     Migrate {
-        /// Print the SQL instead. Of the URL only its kind counts: `--database-url postgres:`
+        /// Print the SQL instead of running it. Only the URL's scheme is needed, as in `--database-url postgres:`
         #[arg(long)]
         print: bool,
-        /// Leave out the migrations up to this one, which you have
+        /// Print only the migrations after this one
         #[arg(
             long,
             requires = "print",
@@ -124,27 +128,27 @@ pub(super) enum CliCommand {
         )]
         after: usize,
     },
-    /// Print the completions for a shell
+    /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Consumers {
-    /// List all that have started on these tables
+    /// List each consumer's retention, id rules and pause state
     List,
-    /// Stop starting its messages, in all processes. An inline consumer also stops the others on its sources
+    /// Pause a consumer in all processes. Pausing an inline consumer also stops the other consumers of its sources
     Pause { consumer: String },
-    /// Let a paused consumer continue
+    /// Resume a paused consumer
     Resume { consumer: String },
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLetters {
-    /// List the open ones, the latest first
+    /// List open dead letters, newest first
     List {
         #[command(flatten)]
         filter: DeadLetterFilter,
-        /// List those that were replayed instead
+        /// List replayed dead letters instead of open ones
         #[arg(long)]
         replayed: bool,
         /// Continue the list after this id
@@ -153,32 +157,33 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Show one with its failure, headers and payload
+    /// Show a dead letter's error, headers and payload
     Show {
+        /// The id of the dead letter, as shown by `list`
         #[arg(value_parser = dead_letter_id)]
         id: i64,
-        /// Write only the payload, byte for byte, into a file or a pipe
+        /// Write only the payload, unchanged. The output must be redirected to a file or a pipe
         #[arg(long, conflicts_with = "json")]
         raw: bool,
     },
-    /// Run them through their handler again. Doing that twice is safe
+    /// Run dead-lettered messages through their handler again. Replaying twice is safe
     Replay {
         #[command(flatten)]
         target: Target,
-        /// Even if its id was processed, which may apply it twice
+        /// Replay even if the message id was already processed. This may apply the message twice
         #[arg(long, conflicts_with = "all")]
         force: bool,
     },
-    /// Delete them and their messages permanently
+    /// Permanently delete dead letters and their messages
     Discard(Target),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// The id that `list` shows
+    /// The id of the dead letter, as shown by `list`
     #[arg(required_unless_present = "all", conflicts_with_all = ["all", "DeadLetterFilter"], value_parser = dead_letter_id)]
     pub(super) id: Option<i64>,
-    /// All open ones that the filters find
+    /// Select all open dead letters that match the filters
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -187,14 +192,14 @@ pub(super) struct Target {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Waiting {
-    /// List them by consumer and due time
+    /// List waiting messages by consumer and due time
     List {
         #[command(flatten)]
         filter: ConsumerFilter,
         #[command(flatten)]
         limit: Limit,
     },
-    /// End their delay, so that they are retried now
+    /// Retry waiting messages now, without waiting for their retry delay
     Retry {
         #[command(flatten)]
         target: OneOrAll,
@@ -205,36 +210,36 @@ pub(super) enum Waiting {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Blocked {
-    /// List them, each with the message that blocks it (its head)
+    /// List blocked ordering keys, and the message that blocks each one (its head)
     List {
         #[command(flatten)]
         filter: ConsumerFilter,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Run the head again, followed by the messages that wait for it
+    /// Retry the head, and then run the messages that it was blocking
     Resume { head: i64 },
-    /// Continue without the head
+    /// Unblock the ordering key without running its head
     Skip { head: i64 },
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Stored {
-    /// List them, the latest first
+    /// List processed messages, newest first
     List {
         #[command(flatten)]
         filter: StoredFilter,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Run their handler a second time, on purpose
+    /// Run processed messages through their handler a second time
     Replay {
         #[command(flatten)]
         filter: StoredFilter,
-        /// A name for this replay, such as a ticket's. Under one name each message runs once
+        /// A name for this replay, such as a ticket number. Each message is replayed only once per name
         #[arg(long)]
         replay_id: String,
-        /// The reason, for the record
+        /// The reason for the replay, for the audit log
         #[arg(long)]
         reason: String,
     },
@@ -242,79 +247,80 @@ pub(super) enum Stored {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Outbox {
-    /// List the oldest of each state
+    /// List the oldest unsent messages in each state
     List {
+        /// Filter by state
         #[arg(long, value_parser = ["dead", "waiting", "pending", "delayed"])]
         state: Option<String>,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Make one dead or delayed message due now, or all dead letters
+    /// Retry one dead or delayed message now, or all dead letters
     Retry(OneOrAll),
-    /// Send all that waits for a wrong destination to another, with its ids and in its order
+    /// Change the destination of unsent messages, keeping their ids and order
     Redirect { from: String, to: String },
-    /// Delete one, so that it is never sent and those behind it go on
+    /// Delete an unsent message, which unblocks later messages with the same key
     Discard { id: i64 },
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(super) struct OneOrAll {
-    /// The id that `list` shows
+    /// The id of the entry, as shown by `list`
     pub(super) id: Option<i64>,
-    /// All of them
+    /// Retry all messages instead of one (in the outbox, all dead letters)
     #[arg(long)]
     all: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Limit {
-    /// The maximum number of entries
+    /// The maximum number of entries to list
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(super) limit: u32,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ConsumerFilter {
-    /// Only those of this consumer
+    /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct DeadLetterFilter {
-    /// Only those of this consumer
+    /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
-    /// Only those from this source
+    /// Filter by source
     #[arg(long)]
     source: Option<String>,
-    /// Only those with this reason, such as attempts_exhausted
+    /// Filter by reason, such as `attempts_exhausted`
     #[arg(long)]
     reason: Option<DeadLetterReason>,
-    /// Only messages of this type
+    /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
-    /// Only this message; can be repeated
+    /// Filter by message id (can be repeated)
     #[arg(long)]
     message_id: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct StoredFilter {
-    /// Only those of this consumer
+    /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
-    /// Only messages of this type
+    /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
-    /// Only this message; can be repeated
+    /// Filter by message id (can be repeated)
     #[arg(long)]
     message_id: Vec<String>,
-    /// Only those received at this time or later, such as 2026-12-24T02:00Z
+    /// Select messages received at or after this time, such as 2026-12-24T02:00Z
     #[arg(long, value_parser = time)]
     since: Option<SystemTime>,
-    /// Only those received before this time
+    /// Select messages received before this time
     #[arg(long, value_parser = time)]
     until: Option<SystemTime>,
 }
@@ -363,13 +369,13 @@ fn time(text: &str) -> Result<SystemTime, &'static str> {
         .parse::<jiff::Timestamp>()
         .and_then(SystemTime::try_from);
     time.or(Err(
-        "write it with its zone, as in 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
+        "expected a timestamp with a time zone, such as 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
     ))
 }
 
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {
     let id = text.trim_start_matches('#').parse();
     id.or(Err(
-        "give the id that `inbox dead-letters list` shows; `--message-id` finds a message there",
+        "expected a numeric dead letter id; to look one up, run `inbox dead-letters list --message-id ID`",
     ))
 }

@@ -1,4 +1,4 @@
-//! The output: tables for people, or one JSON object for programs. Nothing from a message reaches it unescaped.
+//! Prints tables or one JSON object. Text from a message is always escaped.
 
 use std::io::{IsTerminal as _, Write as _, stderr, stdin, stdout};
 
@@ -78,7 +78,7 @@ impl Output {
 
     pub(super) fn finish(self) {
         let Some(json) = self.json else { return };
-        // serde_json leaves DEL, C1 and the marks of direction as they are. They can only be in strings.
+        // serde_json does not escape DEL, C1 controls or bidirectional marks. These can occur only inside strings.
         let escaped = |character: char| match needs_escape(character) && character != '\n' {
             true => format!("\\u{:04x}", u32::from(character)),
             false => character.to_string(),
@@ -117,7 +117,9 @@ pub(super) fn print_error(text: &str) {
 /// Asks for confirmation on the terminal. A script must pass `--yes`.
 pub(super) fn confirm(what: &str) -> bool {
     if !stdin().is_terminal() {
-        print_error(&format!("This would {what}. Nothing was done: add --yes."));
+        print_error(&format!(
+            "This would {what}. Nothing was changed. Pass --yes to confirm."
+        ));
         return false;
     }
     let _ = write!(stderr(), "This will {}. Continue? [y/N] ", line(what));
@@ -125,7 +127,7 @@ pub(super) fn confirm(what: &str) -> bool {
     let is_confirmed = stdin().read_line(&mut reply).is_ok()
         && matches!(&*reply.trim().to_lowercase(), "y" | "yes");
     if !is_confirmed {
-        print_error("Nothing was done.");
+        print_error("Nothing was changed.");
     }
     is_confirmed
 }

@@ -25,7 +25,7 @@ use crate::signal::shutdown_signal;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many errors of a bulk action are printed.
+/// The maximum number of errors printed for a bulk action.
 const MAX_ERRORS_SHOWN: usize = 10;
 
 type CommandResult = Result<bool, BoxError>;
@@ -80,12 +80,12 @@ async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxEr
         url += if url.contains('?') { "&" } else { "?" };
         url += "statement-cache-capacity=0";
     }
-    // A pool would keep trying, and then say only that its time is up.
+    // Connect directly first, because a pool would retry and then report only a timeout.
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, Db::Connection::connect(&url)).await;
     let connected = connecting
-        .map_err(|_| format!("the database did not answer within {CONNECT_TIMEOUT:?}"))?;
+        .map_err(|_| format!("the database did not respond within {CONNECT_TIMEOUT:?}"))?;
     connected
-        .map_err(|error| format!("the database cannot be reached: {error}"))?
+        .map_err(|error| format!("cannot connect to the database: {error}"))?
         .close()
         .await?;
     Ok(PoolOptions::new()
@@ -111,7 +111,7 @@ async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> Com
     output.print(match can_start {
         true => "An inbox can start on this database.",
         false => {
-            "No inbox can start on this database. `inbox migrate` makes tables that are missing."
+            "An inbox cannot start on this database. If tables are missing, run `inbox migrate`."
         }
     });
     Ok(can_start)
@@ -152,11 +152,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.list("dead_letters", &tables::dead_letters(&page.entries));
                 output.value("next", page.next);
                 if let Some(next) = page.next {
-                    output.print(&format!("There are more: add --after {next}."));
+                    output.print(&format!("For the next page, add --after {next}."));
                 }
                 if let Some(first) = page.entries.first() {
                     output.print(&format!(
-                        "Read one with `inbox dead-letters show {}`.",
+                        "For details, run `inbox dead-letters show {}`.",
                         first.id
                     ));
                 }
@@ -167,7 +167,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 let waiting = admin.messages().waiting(&filter).await?;
                 output.list("waiting", &tables::waiting(&waiting));
                 if !waiting.is_empty() {
-                    output.print("End a delay with `inbox waiting retry ID`, or all with `--all`.");
+                    output.print("To retry now, run `inbox waiting retry ID` (or `--all`).");
                 }
                 return Ok(true);
             }
@@ -176,7 +176,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 let blocked = admin.messages().blocked(&filter).await?.entries;
                 output.list("blocked", &tables::blocked(&blocked));
                 if !blocked.is_empty() {
-                    output.print("Continue with `inbox blocked resume HEAD`, or without the head with `skip`.");
+                    output.print("To unblock a key, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
                 }
                 return Ok(true);
             }
@@ -211,10 +211,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Size => {
                 let stats = admin.table_stats().await?;
                 output.list("tables", &tables::table_stats(&stats));
-                output.print("Growth is the average since a table's oldest row, once that is ten minutes old.");
+                output.print(
+                    "Growth is averaged over the age of the oldest row, which must be at least ten minutes old.",
+                );
                 if stats.iter().all(|table| table.retention.is_none()) {
                     output.print(
-                        "No inbox has stored its retention here, so no steady state is known.",
+                        "No inbox has recorded its retention, so the steady-state size is unknown.",
                     );
                 }
                 return Ok(true);
@@ -304,7 +306,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         if is_raw {
             if std::io::stdout().is_terminal() {
                 return Err(
-                    "--raw could send control codes to the terminal; send it into a file or a pipe"
+                    "--raw could send control codes to the terminal; redirect the output to a file or a pipe"
                         .into(),
                 );
             }
@@ -320,7 +322,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             &tables::dead_letter(entry, self.admin.dead_letters().is_processed(entry).await?),
         );
         output.list("headers", &tables::headers(&envelope));
-        // Indented, so that no line of theirs can pass for one of ours.
+        // Indent untrusted text, so that it cannot be mistaken for the CLI's own output.
         for (title, text) in [("Payload", &payload), ("Failure", &entry.failure)] {
             output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
         }
@@ -344,11 +346,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             if confirmation.count > 0 && !self.options.yes && !confirm(&confirmation.text) {
                 return Ok(false);
             }
-            output.print(&format!("As {by}: {}.", format::line(&confirmation.text)));
+            output.print(&format!(
+                "Running as {by}: {}.",
+                format::line(&confirmation.text)
+            ));
             if confirmation.count == 0
                 && matches!(action, Action::ReplayAll(_) | Action::DiscardAll(_))
             {
-                output.print("No open dead letter matches. Those with the reason `unknown_type` have no consumer; `inbox dead-letters list` shows all.");
+                output.print(
+                    "No open dead letters match. Note that `--consumer` excludes `unknown_type` dead letters, which \
+                     have no consumer. Run `inbox dead-letters list` to see all of them.",
+                );
             }
         }
         let style =
@@ -384,15 +392,15 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             .transpose()?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.map_err(|error| {
-            format!("port {port} cannot be had ({error}); choose another with --port")
+            format!("cannot listen on port {port} ({error}); choose another with --port")
         })?;
         let rights = if allow_changes {
             ""
         } else {
-            " It only reads; --allow-changes lets it replay and discard."
+            " It is read-only. Pass --allow-changes to enable replay and discard."
         };
         print_error(&format!(
-            "The dashboard is at http://{}/ until Ctrl-C.{rights}",
+            "The dashboard is running at http://{}/ (press Ctrl-C to stop).{rights}",
             listener.local_addr()?
         ));
         let dashboard = Dashboard::new(self.admin).allow_changes(move |_| by.clone());
@@ -402,7 +410,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 }
 
 fn operator_name(options: &Options) -> Result<String, BoxError> {
-    // A container often has none of the variables.
+    // Containers often set none of the variables below.
     let whoami = || {
         let reply = Command::new("whoami")
             .output()
@@ -420,5 +428,5 @@ fn operator_name(options: &Options) -> Result<String, BoxError> {
         .by
         .clone()
         .or_else(login)
-        .ok_or("every change names who made it: add --by NAME")?)
+        .ok_or("cannot determine your login for the audit log; pass --by NAME")?)
 }

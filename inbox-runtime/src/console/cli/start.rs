@@ -1,4 +1,4 @@
-//! From the command line to an exit code.
+//! Parses the command line, runs the command and returns the exit code.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use crate::db::InboxDatabase;
 #[derive(Debug)]
 pub struct Command(Arguments);
 
-/// The kind of database that its URL names.
+/// The kind of database, according to the URL's scheme.
 #[derive(Debug, Clone, Copy)]
 #[expect(missing_docs)]
 pub enum Database {
@@ -41,7 +41,8 @@ impl Command {
             Some("sqlite") => Database::Sqlite,
             _ => {
                 return Err(failed(
-                    "give the database as --database-url or DATABASE_URL: postgres://.., mysql://.. or sqlite:FILE",
+                    "the database URL is missing or unsupported; set --database-url or DATABASE_URL to postgres://.., \
+                     mysql://.. or sqlite:FILE",
                 ));
             }
         };

@@ -1,4 +1,4 @@
-//! The last hour of a consumer as a picture: a bar for each minute.
+//! A bar chart of a consumer's last hour, with one bar per minute.
 
 use maud::{Markup, html};
 
@@ -7,12 +7,12 @@ use crate::console::format::number;
 
 const HEIGHT: f64 = 40.0;
 
-/// A single failure among thousands must be seen.
+/// Keeps a single failure visible among thousands of messages.
 const MIN_HEIGHT: f64 = 2.0;
 
 const KINDS: [&str; 3] = ["processed", "duplicates", "failures"];
 
-/// A dead letter that was refused at once has no counted failure.
+/// Includes dead letters in the failures, because a message can be dead-lettered without a failed attempt.
 fn parts(minute: &MessageCounts) -> [u64; 3] {
     [
         minute.processed,
@@ -42,7 +42,7 @@ pub(super) fn chart(minutes: &[MessageCounts]) -> Markup {
     };
     html! {
         svg.chart viewBox={ "0 0 " (minutes.len() * 5) " " (HEIGHT) } preserveAspectRatio="none" role="img"
-            aria-label={ "The last hour, with at most " (number(max)) " messages in a minute" } {
+            aria-label={ "Messages in the last hour, peaking at " (number(max)) " per minute" } {
             @for (x, minute) in minutes.iter().enumerate().filter(|(_, minute)| parts(minute) != [0; 3]) { (bar(x, minute)) }
         }
     }
@@ -51,7 +51,7 @@ pub(super) fn chart(minutes: &[MessageCounts]) -> Markup {
 pub(super) fn legend() -> Markup {
     html! {
         p.legend.note {
-            "A bar for each minute, the latest on the right:"
+            "Messages per minute, newest on the right:"
             @for kind in KINDS { " " span class=(kind) { (kind) } }
         }
     }

@@ -31,7 +31,7 @@ pub(super) fn frame(
                 script src="?view=script" defer {}
             }
             body {
-                a.skip href="#content" { "Skip to the content" }
+                a.skip href="#content" { "Skip to content" }
                 header {
                     strong { "inbox" }
                     nav {
@@ -41,7 +41,9 @@ pub(super) fn frame(
                     }
                     @if request.token.is_none() { span.note { "read only" } }
                 }
-                p #stale .banner .bad role="alert" hidden { "This is out of date: the server or its database does not answer." }
+                p #stale .banner .bad role="alert" hidden {
+                    "This page is out of date, because the server or its database is not responding."
+                }
                 main #content data-live[is_live] { (content) }
             }
         }
@@ -59,7 +61,7 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     }
 }
 
-/// Renders a table. Numbers in the column `letters` lead to dead letters, and `last` ends each row.
+/// Renders a table. Ids in the `letters` column link to dead letters, and `last` renders each row's final cell.
 pub(super) fn table(
     table: &Table,
     letters: Option<&str>,
@@ -101,7 +103,7 @@ pub(super) fn table(
     }
 }
 
-/// A table under its title, with nothing to click.
+/// Renders a table with its title, and without links or buttons.
 pub(super) fn section(table: &Table) -> Markup {
     html! {
         h2 { (table.title) }
@@ -109,7 +111,7 @@ pub(super) fn section(table: &Table) -> Markup {
     }
 }
 
-/// A form of one button, for visitors who may change things. It goes to the address of the page that it is on.
+/// Renders a one-button form that posts to the current URL. Read-only visitors do not see it.
 pub(super) fn button(
     request: &PageRequest<'_>,
     label: &str,

@@ -1,12 +1,12 @@
-// Renews the content every few seconds. Without this the page is the same, and needs a reload.
+// Refreshes the content every few seconds. The page also works without this script, but must then be reloaded.
 const main = document.querySelector("main[data-live]");
 let isEdited = false;
 main?.addEventListener("input", () => (isEdited = true));
 
-// Nothing moves under somebody who types, selects text, or is about to press a button.
+// Do not replace the content while the user is typing, selecting text or about to press a button.
 const isInUse = () => isEdited || !getSelection().isCollapsed || main.querySelector(":focus, tbody button:hover");
 
-async function renew() {
+async function refresh() {
   try {
     if (!document.hidden && !isInUse()) {
       const response = await fetch(location.href, { signal: AbortSignal.timeout(20000) });
@@ -17,6 +17,6 @@ async function renew() {
   } catch {
     document.getElementById("stale").hidden = false;
   }
-  setTimeout(renew, 3000);
+  setTimeout(refresh, 3000);
 }
-if (main) setTimeout(renew, 1500);
+if (main) setTimeout(refresh, 1500);

@@ -1,4 +1,4 @@
-//! The dashboard. It has one route and selects the view by query parameter, so its links work wherever it is nested.
+//! The dashboard. It has one route and selects views by query parameter, so its links work under any path.
 
 mod chart;
 mod components;

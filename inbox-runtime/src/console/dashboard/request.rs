@@ -28,7 +28,7 @@ impl Params {
         number.map_err(|_| PageError(StatusCode::BAD_REQUEST, format!("`{name}` is not a number")))
     }
 
-    /// Reads a time that [`microseconds`] wrote.
+    /// Parses a time in the format of [`microseconds`].
     pub(super) fn time(&self, name: &str) -> Result<Option<SystemTime>, PageError> {
         let time =
             |number: i64| UNIX_EPOCH.checked_add(Duration::from_micros(number.unsigned_abs()));
@@ -81,16 +81,16 @@ pub(super) fn microseconds(time: SystemTime) -> u128 {
         .as_micros()
 }
 
-/// One request, as a view sees it.
+/// The parts of a request that views need.
 pub(super) struct PageRequest<'a> {
     pub(super) params: Params,
-    /// The operator's name. `None` if this visitor may only read.
+    /// The operator's name, or `None` for a read-only visitor.
     pub(super) by: Option<&'a str>,
-    /// The token for forms. `None` if this visitor may only read.
+    /// The CSRF token, or `None` for a read-only visitor.
     pub(super) token: Option<&'a str>,
 }
 
-/// Why something cannot be shown or done.
+/// The status and message of an error page.
 pub(super) struct PageError(pub(super) StatusCode, pub(super) String);
 
 impl From<AdminError> for PageError {

@@ -1,4 +1,4 @@
-//! The dashboard as a router: permissions, and the response to each request.
+//! The dashboard's router, which checks permissions and dispatches requests.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -27,9 +27,10 @@ const MAX_FORM_BYTES: usize = 16 << 10;
 
 type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
-/// A web page for operators that shows all processes, dead letters, waiting messages and the outbox.
+/// A web dashboard that shows processes, dead letters, waiting messages and the outbox.
 ///
-/// It reads the database, so one instance covers every process. It shows payloads and **has no login: put it behind yours**.
+/// The dashboard reads from the database, so one instance covers every process. It shows payloads and has no login, so
+/// **put it behind your own authentication**.
 ///
 /// # Examples
 ///
@@ -38,7 +39,7 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 /// # async fn example(pool: sqlx::PgPool) -> Result<axum::Router, inbox_runtime::AdminError> {
 /// use inbox_runtime::{Admin, Dashboard, Tables};
 ///
-/// /// What your login's middleware puts into the request.
+/// /// The extension that your authentication middleware adds to each request.
 /// #[derive(Clone)]
 /// struct User { name: String, is_on_call: bool }
 ///
@@ -65,9 +66,24 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         }
     }
 
-    /// Lets visitors make changes, such as replaying and discarding.
+    /// Allows visitors to make changes, such as replaying and discarding dead letters.
     ///
-    /// `who` returns the visitor's name for the audit log, or `None` if the visitor may only read.
+    /// `who` is called for each request. It returns the visitor's name for the audit log, or `None` to give the visitor
+    /// read-only access. By default, all visitors are read-only.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Admin, Dashboard, InboxDatabase};
+    /// # fn example<Db: InboxDatabase>(admin: Admin<Db>) {
+    /// # #[derive(Clone)]
+    /// # struct User { name: String }
+    /// // Your authentication middleware adds a `User` to each request.
+    /// let dashboard = Dashboard::new(admin).allow_changes(|request| {
+    ///     request.extensions.get::<User>().map(|user| user.name.clone())
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub fn allow_changes(
         mut self,
@@ -84,11 +100,29 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         Router::new().route("/", get(respond.clone()).post(respond))
     }
 
-    /// Serves the dashboard without a login until `shutdown`, to browsers that ask for `localhost` or a loopback address.
+    /// Serves the dashboard on a loopback address, without authentication, until `shutdown` completes.
+    ///
+    /// To prevent DNS rebinding attacks, requests are rejected unless their `Host` header is `localhost` or a loopback
+    /// address.
     ///
     /// # Errors
     ///
     /// Returns an error if the listener is not bound to a loopback address.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has the same effect as `shutdown`: the dashboard stops accepting connections, and actions
+    /// that have already started continue in the background.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, Dashboard, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> std::io::Result<()> {
+    /// let listener = tokio::net::TcpListener::bind("127.0.0.1:7878").await?;
+    /// Dashboard::new(admin).serve(listener, inbox_runtime::shutdown_signal()).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn serve(
         self,
         listener: TcpListener,
@@ -97,13 +131,18 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         let address = listener.local_addr()?;
         if !address.ip().is_loopback() {
             return Err(io::Error::other(format!(
-                "the dashboard has no login, so it is not served on {address}; bind 127.0.0.1, or nest its router behind yours"
+                "cannot serve the dashboard on {address}, because it has no login; bind to 127.0.0.1, or put \
+                 `Dashboard::router` behind your own authentication"
             )));
         }
         let loopback_only =
             async |request: Request, next: Next| match is_loopback_host(request.headers()) {
                 true => next.run(request).await,
-                false => (StatusCode::MISDIRECTED_REQUEST, "ask for localhost").into_response(),
+                false => (
+                    StatusCode::MISDIRECTED_REQUEST,
+                    "open the dashboard at localhost",
+                )
+                    .into_response(),
             };
         tokio::select! {
             ended = axum::serve(listener, self.router().layer(from_fn(loopback_only))) => ended,
@@ -116,7 +155,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         let Ok(token) = Token::of(&request.headers) else {
             return (
                 StatusCode::INTERNAL_SERVER_ERROR,
-                "the system has no random numbers",
+                "cannot generate a CSRF token",
             )
                 .into_response();
         };
@@ -141,12 +180,12 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         };
         token.protect(response.unwrap_or_else(|PageError(status, message)| {
             let content = html! {
-                div.banner.bad role="alert" { h1 { "That did not work" } p { (line(&message)) } }
+                div.banner.bad role="alert" { h1 { "Request failed" } p { (line(&message)) } }
                 p { a href=(page_request.params.without("done").link()) { "Go back" } }
             };
             (
                 status,
-                Html(frame(&page_request, "That did not work", false, &content).0),
+                Html(frame(&page_request, "Request failed", false, &content).0),
             )
                 .into_response()
         }))
@@ -162,15 +201,15 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         let forbidden = |message: &str| PageError(StatusCode::FORBIDDEN, message.to_owned());
         let by = page_request
             .by
-            .ok_or_else(|| forbidden("you may only read here"))?;
-        // Only the form may name and confirm the action, because a link from another site could set query parameters.
+            .ok_or_else(|| forbidden("you have read-only access"))?;
+        // Take the action and its confirmation only from the form. A link on another site could set query parameters.
         let mut form = ["token", "action", "target", "sure", "as_of"]
             .iter()
             .fold(page_request.params.clone(), |form, name| form.without(name));
         form.add(&to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default());
         if !token.accepts(&request.headers, form.get("token")) {
             return Err(forbidden(
-                "the form is not from this page, or cookies are off; load the page again",
+                "the CSRF check failed; make sure that cookies are enabled, and reload the page",
             ));
         }
         change(&self.admin, page_request, &form, by.to_owned()).await

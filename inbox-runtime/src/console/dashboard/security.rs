@@ -1,4 +1,4 @@
-//! Keeps other sites out: of the page's forms, of its content, and of a page on loopback.
+//! Protection against CSRF, framing, script injection and DNS rebinding.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ const COOKIE: &str = "inbox_token=";
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
-/// A secret that the browser has as a cookie, and each form repeats. Any instance of a service can compare the two.
+/// A double-submit CSRF token, sent as both a cookie and a form field. Any instance of a service can verify it.
 pub(super) struct Token {
     pub(super) text: String,
     is_new: bool,
@@ -38,12 +38,12 @@ impl Token {
         })
     }
 
-    /// Whether a form is from this page. A neighbour on another port or subdomain can set the cookie, but not these headers.
+    /// Checks the token and the origin. A site on another port or subdomain can set the cookie, but not these headers.
     pub(super) fn accepts(&self, headers: &HeaderMap, repeated: Option<&str>) -> bool {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let is_from_here = match (text("sec-fetch-site"), text("origin")) {
             (Some(site), _) => site == "same-origin",
-            // Over plain HTTP, browsers send only this.
+            // Over plain HTTP, browsers send `Origin` but not `Sec-Fetch-Site`.
             (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, host)| {
                 [text("host"), text("x-forwarded-host")].contains(&Some(host))
             }),
@@ -52,7 +52,7 @@ impl Token {
         is_from_here && repeated == Some(&self.text)
     }
 
-    /// Adds the headers that every response has.
+    /// Adds the security headers, and sets the cookie if the token is new.
     pub(super) fn protect(&self, mut response: Response) -> Response {
         let headers = response.headers_mut();
         for (name, value) in [
@@ -72,7 +72,7 @@ impl Token {
     }
 }
 
-/// Another site can point its own name at 127.0.0.1, and would then be the page's origin.
+/// Prevents DNS rebinding, in which another site points its own host name at 127.0.0.1.
 pub(super) fn is_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers
         .get(header::HOST)

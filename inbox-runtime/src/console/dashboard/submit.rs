@@ -13,7 +13,7 @@ use crate::console::action::Action;
 use crate::console::format::line;
 use crate::db::InboxDatabase;
 
-/// How long the browser waits for an action. A longer one continues in the background, and the page shows when it ends.
+/// How long the browser waits for an action. A slower one continues in the background.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// `form` also contains the query parameters.
@@ -34,12 +34,15 @@ pub(super) async fn change<Db: InboxDatabase>(
     {
         let question = html! {
             h1 { "Are you sure?" }
-            p { "This will " strong { (line(&confirmation.text)) } ", in the name of " (line(&by)) "." }
+            p {
+                "This will " strong { (line(&confirmation.text)) } ". "
+                "The audit log will show " (line(&by)) " as the operator."
+            }
             form.heading method="post" {
                 @for name in ["token", "action", "target"] { input type="hidden" name=(name) value=[form.get(name)]; }
                 input type="hidden" name="as_of" value=(microseconds(as_of));
-                button name="sure" value="yes" { "Yes, do it" }
-                a href=(back.link()) { "No, go back" }
+                button name="sure" value="yes" { "Confirm" }
+                a href=(back.link()) { "Cancel" }
             }
         };
         return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
@@ -47,7 +50,7 @@ pub(super) async fn change<Db: InboxDatabase>(
     if matches!(action, Action::Discard(_)) {
         back = back.without("id");
     }
-    // A separate task, so that a browser that disconnects does not cancel the action.
+    // Spawn a task, so that the action is not canceled if the browser disconnects.
     let admin = admin.clone();
     let running = tokio::spawn(async move { action.run(&admin, &by, |_| ()).await });
     if let Ok(Ok(Err(error))) = tokio::time::timeout(MAX_WAIT, running).await {

@@ -13,10 +13,10 @@ use crate::console::table::Cell;
 use crate::console::tables;
 use crate::db::InboxDatabase;
 
-/// How many rows a list has.
+/// The maximum number of rows in a list.
 const ROWS: u32 = 50;
 
-/// Where counting dead letters stops.
+/// The maximum number of dead letters counted.
 const MAX_COUNT: u32 = 10_000;
 
 type View = Result<(String, Markup), PageError>;
@@ -34,7 +34,7 @@ pub(super) async fn show<Db: InboxDatabase>(
         _ => {
             return Err(PageError(
                 StatusCode::NOT_FOUND,
-                "there is no such view".to_owned(),
+                "this page does not exist".to_owned(),
             ));
         }
     };
@@ -174,7 +174,7 @@ async fn dead_letter<Db: InboxDatabase>(
         div.heading {
             h1 { (title) }
             @if entry.is_open() && reason.is_some_and(DeadLetterReason::keeps_claim) {
-                (button(request, "Replay by force…", "force-replay", Some(id)))
+                (button(request, "Force replay…", "force-replay", Some(id)))
             } @else if entry.is_open() {
                 (button(request, "Replay", "replay", Some(id)))
             }
@@ -185,7 +185,7 @@ async fn dead_letter<Db: InboxDatabase>(
                 div { dt { (name) } dd { (cell(value, &value.to_text())) } }
             }
         }
-        h2 { "Failure, with its causes" }
+        h2 { "Failure" }
         pre.failure { (lines(&entry.failure)) }
         @if entry.is_open() { p.note { (tables::remedy(entry)) } }
         h2 { "Payload" }
@@ -212,7 +212,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             button { "Filter" }
         }
         (table(&delayed, None, |row| button(request, "Retry now", "retry-now", Some(waiting[row].id))))
-        @if waiting.len() == ROWS as usize { p.note { "These are the first " (ROWS) ", by consumer and time." } }
+        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer and due time." } }
         h2 { (heads.title) }
         (table(&heads, Some("dead letter"), |row| {
             let head = Some(blocked.entries[row].head);
@@ -241,7 +241,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let content = html! {
         div.heading {
             h1 { "Outbox" }
-            @if size.dead > 0 { (button(request, "Retry all dead…", "outbox-retry", None)) }
+            @if size.dead > 0 { (button(request, "Retry all dead letters…", "outbox-retry", None)) }
         }
         div.tiles {
             @for (state, count) in counts {
@@ -255,7 +255,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
                 (button(request, "Discard…", "outbox-discard", Some(entry.id)))
             }
         }))
-        @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "These are the oldest " (ROWS) " of each state." } }
+        @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "Showing the oldest " (ROWS) " in each state." } }
     };
     Ok(("Outbox".to_owned(), content))
 }

@@ -231,7 +231,7 @@ on_each_database! {
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
 
         let again = admin.messages().replay(&filter, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
-        assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages now, and 3 before");
+        assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages (earlier calls queued 3)");
         assert_eq!((&*again.record.by, &*again.record.reason), (REQUEST.by, REQUEST.reason));
         let log = admin.audit_log(10).await.unwrap();
         let first = log.iter().find(|entry| entry.action.contains(REQUEST.reason)).unwrap();
@@ -364,8 +364,8 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone()).register(charge::handler()).state(script).build().await.unwrap();
 
         let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
-        let (failed, first) = (cases.len(), r#""fails" of `billing`, because no\u{1b}[2J"#);
-        let begins = format!("40 of {} would succeed, these {failed} would not:\n  {first}\n", 40 + failed);
+        let (failed, first) = (cases.len(), r#""fails" (consumer `billing`): no\u{1b}[2J"#);
+        let begins = format!("40 of {} would succeed, {failed} would fail:\n  {first}\n", 40 + failed);
         assert!(report.to_string().starts_with(&begins), "{report}");
         for (found, (id, _, says)) in report.failures.iter().zip(cases) {
             assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
