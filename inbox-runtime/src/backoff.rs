@@ -1,10 +1,10 @@
-//! Delays that grow with every try, with jitter.
+//! Retry delays that grow with each try.
 
 use std::time::Duration;
 
 const GROWTH: f64 = 1.25;
 
-/// A fault that a message meets so often is more than a connection's memory of an old schema.
+/// After this many tries, a fault is persistent rather than a connection's stale view of the schema.
 pub(crate) const LASTING_TRIES: u32 = 4;
 
 /// The delay before the n-th try to reach a server.
@@ -17,12 +17,12 @@ pub(crate) fn conflict(tries: u32) -> Duration {
     between(Duration::from_millis(10), Duration::from_secs(1), tries)
 }
 
-/// The delay after the n-th fault that passes by itself.
+/// The delay after the n-th temporary fault.
 pub(crate) fn temporary(tries: u32) -> Duration {
     between(Duration::from_millis(200), Duration::from_secs(10), tries)
 }
 
-/// The delay after the n-th fault that a person has to repair.
+/// The delay after the n-th fault that an operator has to fix.
 pub(crate) fn misconfigured(tries: u32) -> Duration {
     between(Duration::from_secs(1), Duration::from_secs(60), tries)
 }
@@ -34,7 +34,7 @@ pub(crate) fn exponential(first: Duration, max: Duration, n: u32) -> Duration {
         .min(max)
 }
 
-/// Between `first * 2^(n-1)` and twice that, and at most `max`.
+/// Returns a random delay between `first * 2^(n-1)` and twice that, but at most `max`.
 pub(crate) fn between(first: Duration, max: Duration, n: u32) -> Duration {
     let step = exponential(first, max, n);
     step.saturating_add(step.mul_f64(fastrand::f64())).min(max)

@@ -1,4 +1,4 @@
-//! Two rules for every use of a database connection: it has a time limit, and what is left half done is closed.
+//! Helpers that put a timeout on every use of a connection, and close connections that are left in an unknown state.
 
 use std::io;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use sqlx_core::transaction::TransactionManager as _;
 
 use crate::db::{InboxDatabase, Session, SessionConfig};
 
-/// How long a statement of ours may take. A claim may wait for a lock on top of that; COMMIT has its own limit.
+/// The timeout for the inbox's own statements. A claim adds its lock wait to this, and COMMIT has its own timeout.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
 
-/// How many messages one insert takes, and how many bytes of several. MySQL limits a statement's size.
+/// The limits for a multi-row insert. MySQL restricts the size of a statement.
 pub(crate) const MAX_INSERT_ROWS: usize = 256;
 pub(crate) const MAX_INSERT_BYTES: usize = 1 << 20;
 
-/// After so long without work a connection returns to the pool. Preparing the next one takes longer than a message.
+/// How long an idle connection is kept. Preparing a new one takes longer than processing a message.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
 
-/// Runs statements within a limit. Past it the error is that of a lost connection, which the caller must close.
+/// Runs statements with a timeout. A timeout is reported as a lost connection, which the caller must close.
 pub(crate) async fn limited<T>(
     limit: Duration,
     what: &'static str,
@@ -31,8 +31,8 @@ pub(crate) async fn limited<T>(
     result.unwrap_or_else(|_| Err(timed_out(what)))
 }
 
-/// Reads in a transaction: a query with parameters is two requests, and behind a pooler nothing else sends both to
-/// the same session.
+/// Runs queries in a transaction. A query with parameters is two requests, which a pooler could otherwise send to
+/// different sessions.
 pub(crate) async fn read<'a, Db: InboxDatabase, T>(
     pool: &Pool<Db>,
     statements: &'a Db::Statements,
@@ -113,8 +113,8 @@ pub(crate) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
     }
 }
 
-/// When a connection that is taken now returns to the pool, however busy it is. Only there is one closed for its age,
-/// which the pool does not tell.
+/// Returns when a connection that is acquired now must go back to the pool, even if it is busy. The pool enforces
+/// `max_lifetime` only on returned connections, and does not expose their age.
 pub(crate) fn release_at<Db: Database>(pool: &Pool<Db>) -> Option<Instant> {
     Instant::now().checked_add(pool.options().get_max_lifetime()? / 10)
 }

@@ -1,4 +1,4 @@
-//! Start and shutdown: tasks for each source, the database as a source, storing, each worker, the relay, the purge, the reports.
+//! The `Inbox` type, which starts and stops all tasks.
 
 use std::fmt;
 use std::pin::pin;
@@ -20,13 +20,31 @@ use crate::outbox::Relay;
 use crate::process::{Context, Registered};
 use crate::stored::{Leaser, Poller, listen, run_store};
 
-/// A configured inbox, checked and ready to run.
+/// A service's message processor, which receives messages from sources and runs their handlers exactly once.
+///
+/// Create one with [`Inbox::builder`]. Then either call [`run_until`](Self::run_until) to consume from its sources, or
+/// pass it messages with [`process`](Self::process).
+///
+/// `run_until` takes the inbox by value, so first get any handles that you need while it runs:
+/// [`monitor`](Self::monitor), [`admin`](Self::admin) or [`processor`](Self::processor).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{BuildError, InboxBuilder, InboxDatabase, shutdown_signal};
+/// # async fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) -> Result<(), BuildError> {
+/// let inbox = builder.build().await?;
+/// let monitor = inbox.monitor();
+/// inbox.run_until(shutdown_signal()).await;
+/// println!("processed {} messages", monitor.total().processed);
+/// # Ok(()) }
+/// ```
 pub struct Inbox<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
     pub(crate) dispatcher: Arc<Dispatcher<Db>>,
     pub(crate) processor: Processor<Db>,
     pub(crate) receivers: Vec<BrokerReceiver<Db>>,
-    /// With every handler: for messages in the database whose source is no longer configured.
+    /// Has every handler, for messages in the database whose source is no longer configured.
     pub(crate) any_source: Route<Db>,
     pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
     pub(crate) poller: Option<Poller<Db>>,
@@ -36,7 +54,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) reporter: Option<Reporter<Db>>,
 }
 
-/// The work that a shutdown left unfinished. The brokers deliver these messages again.
+/// The work that a shutdown left unfinished, as returned by [`Inbox::run_until`]. These messages are delivered again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
@@ -48,13 +66,22 @@ pub struct ShutdownReport {
 }
 
 impl<Db: InboxDatabase> Inbox<Db> {
-    /// Looks at what this inbox does, also while it runs.
+    /// Returns a handle to this inbox's counters and health. It stays usable while the inbox runs.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(inbox: inbox_runtime::Inbox<Db>) {
+    /// let monitor = inbox.monitor();
+    /// let readiness_probe = move || monitor.health().is_ready();
+    /// # }
+    /// ```
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         self.cx.monitor.clone()
     }
 
-    /// Returns an [`Admin`] for this inbox's tables. It stays usable while the inbox runs, and afterwards.
+    /// Returns an [`Admin`] for this inbox's tables. It stays usable while the inbox runs, and afterward.
     #[must_use]
     pub fn admin(&self) -> Admin<Db> {
         Admin::of(&self.cx)
@@ -124,6 +151,17 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     /// Returns a cloneable handle for [`process`](Self::process) that stays usable while the inbox runs.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Envelope, Inbox, InboxDatabase, ProcessError, shutdown_signal};
+    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>) -> Result<(), ProcessError> {
+    /// let processor = inbox.processor();
+    /// tokio::spawn(inbox.run_until(shutdown_signal()));
+    /// let outcome = processor.process(Envelope::new("250").id("order-1001")).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn processor(&self) -> Processor<Db> {
         self.processor.clone()
@@ -147,6 +185,21 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///
     /// Returns an error if the filter is unsupported, or the database fails outside the handler. Messages that would
     /// fail are listed in the report.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, its open transaction is rolled back.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{AdminError, Inbox, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>) -> Result<(), AdminError> {
+    /// let filter = Filter::new().consumer("billing");
+    /// let report = inbox.dry_run(&filter, |progress| println!("{progress}")).await?;
+    /// println!("{} of {} would succeed", report.succeeded, report.tried);
+    /// # Ok(()) }
+    /// ```
     pub async fn dry_run(
         &self,
         filter: &Filter,
@@ -168,16 +221,39 @@ impl<Db: InboxDatabase> Inbox<Db> {
         dry_run(&self.cx, &self.handlers(), filter, Ended::Dead, progress).await
     }
 
-    /// Consumes and processes until `shutdown` completes, then stops gracefully: no new transaction starts, running
-    /// ones get the shutdown timeout, what was not started is handed back. The relay then gets up to 5 s for what is left in
-    /// the outbox.
+    /// Receives and processes messages until `shutdown` completes, then shuts down gracefully.
     ///
-    /// The workers are tasks of their own, so dropping this future cuts nothing in half: it means a shutdown
-    /// with a timeout of zero, which they complete in the background.
+    /// During the shutdown:
+    ///
+    /// 1. No new transaction starts, and messages that have not started are nacked.
+    /// 2. Running handlers get the [shutdown timeout](crate::InboxBuilder::shutdown_timeout) to finish. After that,
+    ///    they are rolled back.
+    /// 3. The relay gets up to 5 seconds of the remaining time to send the messages left in the outbox.
+    ///
+    /// This method does not fail. If the database or a broker is unavailable, the inbox keeps reconnecting, and reports
+    /// the outage through its [`monitor`](Self::monitor).
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future starts a shutdown with a timeout of zero, which the inbox's
+    /// tasks complete in the background.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is called outside a Tokio runtime.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: inbox_runtime::Inbox<Db>) {
+    /// let report = inbox.run_until(inbox_runtime::shutdown_signal()).await;
+    /// println!("{} handlers were rolled back", report.aborted);
+    /// # }
+    /// ```
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> ShutdownReport {
         let cx = Arc::clone(&self.cx);
         let _when_dropped = (cx.stop.clone().drop_guard(), cx.abort.clone().drop_guard());
-        // A task of its own, so that the orderly end does not depend on being polled by the caller.
+        // Spawned, so that the shutdown completes even if the caller stops polling.
         let mut running = pin!(joined(self.spawn()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
@@ -214,7 +290,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let (cx, dispatcher) = (&self.cx, &self.dispatcher);
         let _when_it_panics = cx.stop.clone().drop_guard();
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
-        // A relay alone must not lease what waits for the handlers of other processes.
+        // A relay-only inbox must not lease messages that belong to the handlers of other processes.
         if !self.any_source.subscribers.is_empty() {
             let routes = self.receivers.iter().map(|receiver| &receiver.route);
             let routes = [self.processor.direct_route()].into_iter().chain(routes);
@@ -260,13 +336,13 @@ impl<Db: InboxDatabase> Inbox<Db> {
             self.processor.calls_ended().await;
             handlers_ended.cancel();
             dispatcher.delayed.emptied().await;
-            // A receiver ends when all that it received is settled.
+            // A receiver ends when all of its deliveries are settled.
             for task in tasks {
                 joined(task).await;
             }
             aborted
         });
-        // What was not started goes back at once, for other processes to have, not when the last handler is done.
+        // Nack unstarted jobs immediately, so that other processes can take them while our handlers finish.
         let mut nacked = 0;
         let aborted = loop {
             let unstarted = async {

@@ -1,11 +1,21 @@
-//! The signals by which a process is asked to stop.
+//! Waits for the signals that ask a process to stop.
 
 use std::future::pending;
 
-/// Completes at Ctrl-C or SIGTERM, which Kubernetes, Docker and systemd send: `.run_until(shutdown_signal())`.
+/// Waits for Ctrl-C or, on Unix, SIGTERM. Pass it to [`Inbox::run_until`](crate::Inbox::run_until).
 ///
-/// From its first poll on, these signals no longer end the process by themselves. A shutdown that takes too long is
-/// cut short by SIGKILL, which loses nothing.
+/// Kubernetes, Docker and systemd send SIGTERM to stop a process. If they follow it with SIGKILL, no message is lost.
+///
+/// Once this future has been polled, these signals no longer terminate the process, even if the future is dropped. If
+/// the signal handlers cannot be installed, it logs an error and never completes.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: inbox_runtime::Inbox<Db>) {
+/// inbox.run_until(inbox_runtime::shutdown_signal()).await;
+/// # }
+/// ```
 pub async fn shutdown_signal() {
     if let Err(error) = either_signal().await {
         tracing::error!(%error, "signals cannot be listened to; they end the process without a grace period");

@@ -1,15 +1,15 @@
-//! How problems of the configuration name handlers and times.
+//! Formats handlers, durations and lists for error messages.
 
 use std::time::Duration;
 
 use inbox_core::HandlerSpec;
 
-/// `name (file:line)`: where a person finds the handler.
+/// Formats a handler as `name (file:line)`.
 pub(crate) fn place(spec: &HandlerSpec) -> String {
     format!("`{}` ({}:{})", spec.name, spec.file, spec.line)
 }
 
-/// A time as a person would say it, where it comes out even.
+/// Formats a duration in the largest unit that divides it evenly.
 pub(crate) fn in_words(time: Duration) -> String {
     let seconds = time.as_secs();
     if seconds == 0 || time.subsec_nanos() != 0 {

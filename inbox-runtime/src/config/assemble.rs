@@ -1,4 +1,4 @@
-//! Puts an inbox together from a configuration that was checked.
+//! Assembles an inbox from a validated configuration.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
@@ -26,13 +26,13 @@ use crate::process::{
 use crate::settings::SubscriptionCounter;
 use crate::stored::Poller;
 
-/// How long after a handler's time limit the server ends an idle transaction by itself.
+/// How long after a handler's timeout the server ends an idle transaction.
 const IDLE_MARGIN: Duration = Duration::from_secs(30);
 
-/// How long a claim waits for a copy elsewhere while a client or every other worker waits for it.
+/// The claim timeout when a client or all other workers are waiting.
 const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// `inspected` has an entry for each source. `None` only for values that the checks refuse.
+/// `inspected` has an entry for each source. Returns `None` only for values that the checks reject.
 pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
     session_config: SessionConfig<Db>,
@@ -210,7 +210,7 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
         .into_iter()
         .map(|consumer| config.workers_of(consumer));
     let queue = Queue::new(workers, [workers].into_iter().chain(limits));
-    // However many stored consumers are slow, they leave a worker to those that a broker waits for.
+    // Slow stored consumers must leave a worker for the inline ones, whose messages are still unacknowledged.
     if workers > 1
         && lanes
             .iter()

@@ -1,4 +1,4 @@
-//! `build()`: checks the configuration, asks the database and the brokers, and reports every problem at once.
+//! `build()`: validates the configuration, inspects the database and the brokers, and reports all problems together.
 
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -75,7 +75,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     Ok(inbox)
 }
 
-/// Migrates if asked to, then looks at tables, settings and the clock.
+/// Runs the migrations if requested, then inspects the tables, settings and clock.
 async fn inspect_database<Db: InboxDatabase>(
     config: &Config<Db>,
     clock: &Clock,
@@ -111,7 +111,7 @@ fn source_checks<Db: InboxDatabase>(
     name: &str,
     inspection: Option<&Inspection<Db>>,
 ) -> SourceChecks {
-    // The broker waits for no stored handler.
+    // Stored handlers run after the ack, so the broker's limits do not apply to them.
     let handlers: Vec<_> = config
         .specs()
         .filter(|spec| listens_to(spec, name) && !spec.is_stored())
@@ -143,9 +143,9 @@ fn source_checks<Db: InboxDatabase>(
     }
 }
 
-/// What a source can do, by its broker's own settings if the broker answers.
+/// Returns the broker's settings, or the source's default capabilities if the broker is unavailable.
 async fn inspect_broker(source: &dyn Source, checks: &SourceChecks) -> BrokerInfo {
-    // Reported already, and it may not know whom to ask.
+    // These problems are already reported, and the broker's address may be one of them.
     if !source.problems().is_empty() {
         return BrokerInfo::new(source.capabilities());
     }
@@ -163,7 +163,21 @@ async fn inspect_broker(source: &dyn Source, checks: &SourceChecks) -> BrokerInf
     BrokerInfo::new(source.capabilities())
 }
 
-/// Everything that is wrong with the configuration.
+/// The error returned by [`InboxBuilder::build`](crate::InboxBuilder::build). It lists every problem that was found.
+///
+/// Both `Display` and `Debug` print the whole list, so you can return it from `main` with `?`.
+///
+/// # Examples
+///
+/// ```
+/// # async fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+/// if let Err(error) = builder.build().await {
+///     for problem in error.problems() {
+///         eprintln!("configuration error: {problem}");
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct BuildError {
     problems: Vec<String>,
@@ -172,7 +186,7 @@ pub struct BuildError {
 inbox_core::debug_in_words!(BuildError);
 
 impl BuildError {
-    /// One sentence for each problem, naming the value and the remedy.
+    /// Returns one message for each problem.
     #[must_use]
     pub fn problems(&self) -> &[String] {
         &self.problems

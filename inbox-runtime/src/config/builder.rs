@@ -1,4 +1,4 @@
-//! Everything that an application can set.
+//! The builder, with every setting that an application can change.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,17 +16,30 @@ use crate::observe::{Propagator, Traces};
 use crate::settings::{CircuitBreaker, RelayPolicy, Retention, RetryPolicy};
 
 impl<Db: InboxDatabase> Inbox<Db> {
-    /// Starts the configuration of an inbox on the database of `pool`.
+    /// Returns a builder for an inbox that uses the database of `pool`.
     ///
-    /// The pool stays the application's: workers take a connection while they have messages and return it,
-    /// reset, when they idle or a tenth of its `max_lifetime` has passed. It must be large enough for the concurrency and one
-    /// more, and two more with a stored handler, and one more with a relay.
+    /// The pool needs one connection for each [worker](InboxBuilder::concurrency) and one for maintenance. Add two if
+    /// any handler uses stored mode, and one for a [relay](InboxBuilder::relay).
     ///
-    /// On PostgreSQL every message begins with the session as the pool made it: settings and role that a handler
-    /// changed are reset to what the pool's connection options and `after_connect` had set. Settings with a dot in
-    /// their name (`app.tenant`) are not listed by the server, so give those as connection options
-    /// ([`PgConnectOptions::options`](https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options)),
-    /// which survive every reset.
+    /// Your application can keep using the pool. A worker holds a connection while it has messages. It resets and
+    /// returns the connection when it is idle, or after a tenth of the pool's `max_lifetime`.
+    ///
+    /// On PostgreSQL, any settings or role that a handler changes are reset before the next transaction, to the values
+    /// from the pool's connection options and `after_connect`. The server does not list custom settings such as
+    /// `app.tenant`, so set those with [`PgConnectOptions::options`], which survives every reset.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "postgres")]
+    /// # async fn example() -> sqlx::Result<()> {
+    /// let pool = sqlx::PgPool::connect("postgres://localhost/shop").await?;
+    /// let builder = inbox_runtime::Inbox::builder(pool);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// [`PgConnectOptions::options`]:
+    /// https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options
     pub fn builder(pool: Pool<Db>) -> InboxBuilder<Db> {
         InboxBuilder {
             config: Config::new(pool),
@@ -34,29 +47,90 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 }
 
-/// The configuration of an [`Inbox`]. [`InboxBuilder::build`] checks all of it.
+/// A builder for an [`Inbox`], created by [`Inbox::builder`].
+///
+/// Add [sources](Self::source) and [handlers](Self::register), then call [`build`](Self::build). The other methods are
+/// optional. None of them validates its arguments; `build` reports all invalid values together. The guide has a [table
+/// of all settings](crate::guide::settings).
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
+/// # mod example {
+/// # use inbox_runtime::brokers::RabbitMq;
+/// # use inbox_runtime::{BuildError, Inbox, Tx, inbox_handler};
+/// # #[inbox_handler(consumer = "billing")]
+/// # async fn charge(_cents: i64, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
+/// # async fn run(pool: sqlx::PgPool) -> Result<(), BuildError> {
+/// let inbox = Inbox::builder(pool)
+///     .source("orders", RabbitMq::new("amqp://localhost").queue("orders"))
+///     .register(charge::handler())
+///     .concurrency(8)
+///     .build()
+///     .await?;
+/// # Ok(()) }
+/// # }
+/// ```
 #[must_use = "nothing is checked or run before `.build()`"]
 pub struct InboxBuilder<Db: InboxDatabase> {
     pub(super) config: Config<Db>,
 }
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
-    /// Adds a source under a name, by which handlers can choose it (`from = "orders"`) and which is stored with
-    /// its dead letters.
+    /// Adds a source of messages, such as a queue or a topic. See [`brokers`](crate::brokers) for the available
+    /// sources.
+    ///
+    /// The name must be unique. Handlers select the source with `from = "name"`, and dead letters record it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "rabbitmq")]
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let builder = builder.source("orders", broker.queue("shop.orders"));
+    /// # }
+    /// ```
     pub fn source(mut self, name: impl Into<String>, source: impl Source) -> Self {
         self.config.sources.push((name.into(), Box::new(source)));
         self
     }
 
-    /// Puts `scope/` in front of every id of a source, for sources whose producers make their ids without
-    /// knowing of each other. The scope becomes part of the stored id: changing it makes every message new.
+    /// Prefixes every message id from a source with `scope/`.
+    ///
+    /// Use this when one consumer reads several sources whose producers might choose the same id for different
+    /// messages. The scope must be 1 to 64 bytes long and cannot contain `/`. By default, a broker source has no scope,
+    /// and an HTTP endpoint uses its source name.
+    ///
+    /// **The scope is part of the stored id.** If you change it, messages that were already processed are no longer
+    /// recognized as duplicates.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.id_scope("orders-eu", "eu").id_scope("orders-us", "us");
+    /// # }
+    /// ```
     pub fn id_scope(mut self, source: impl Into<String>, scope: impl Into<String>) -> Self {
         self.config.id_scopes.push((source.into(), scope.into()));
         self
     }
 
-    /// Declares that an id means the same message in all of these sources. Do not also give them an
-    /// [`id_scope`](Self::id_scope).
+    /// Declares that equal ids from these sources identify the same message.
+    ///
+    /// A consumer that reads several sources needs either this declaration or an [`id_scope`](Self::id_scope) for each
+    /// source. Do not use both for the same source.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// // During a migration, the producer sends each order through both brokers.
+    /// let builder = builder.shared_id_space(["orders-rabbitmq", "orders-kafka"]);
+    /// # }
+    /// ```
     pub fn shared_id_space<S: Into<String>>(
         mut self,
         sources: impl IntoIterator<Item = S>,
@@ -67,7 +141,29 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Registers a handler: `.register(charge::handler())`.
+    /// Registers a handler.
+    ///
+    /// For a function `charge` with the [`#[inbox_handler]`](macro@crate::inbox_handler) attribute, pass
+    /// `charge::handler()`. Two handlers of the same consumer cannot match the same message.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "postgres")]
+    /// # mod example {
+    /// # use inbox_runtime::{InboxBuilder, Tx, inbox_handler};
+    /// # use sqlx::Postgres;
+    /// #[inbox_handler(consumer = "billing")]
+    /// async fn charge(cents: i64, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    ///     sqlx::query("INSERT INTO charges VALUES ($1)").bind(cents).execute(&mut *tx).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// # fn run(builder: InboxBuilder<Postgres>) {
+    /// let builder = builder.register(charge::handler());
+    /// # }
+    /// # }
+    /// ```
     pub fn register<H: HandlerOn<Db>>(mut self, handler: H) -> Self {
         let mut requirements = Requirements::default();
         handler.requirements(&mut requirements);
@@ -79,22 +175,59 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sends what transactions have [published](crate::guide::outbox) to the broker of `publisher`.
+    /// Adds a relay, which sends the messages in the [outbox](crate::guide::outbox) through `publisher`.
     ///
-    /// Any number of processes may have a relay on one outbox, all to the same broker. A service that only sends has a
-    /// relay, and neither sources nor handlers.
+    /// An inbox can have one relay. Any number of processes can relay the same outbox, as long as they all publish to
+    /// the same broker. A service that only sends messages needs a relay, but no sources or handlers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "rabbitmq")]
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let builder = builder.relay(broker.publisher());
+    /// # }
+    /// ```
     pub fn relay(mut self, publisher: impl Publisher + 'static) -> Self {
         self.config.publishers.push(Arc::new(publisher));
         self
     }
 
-    /// Sets when the relay sets a message aside, and what that means for its key.
+    /// Sets when the relay dead-letters a message, and whether that blocks the message's ordering key.
+    ///
+    /// By default, an unroutable message is retried for 1 hour, and a dead letter blocks its key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::outbox::RelayPolicy;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let policy = RelayPolicy::default().unroutable_for(Duration::from_mins(10));
+    /// let builder = builder.relay_policy(policy);
+    /// # }
+    /// ```
     pub const fn relay_policy(mut self, policy: RelayPolicy) -> Self {
         self.config.settings.relay = policy;
         self
     }
 
-    /// Gives handlers a value that they take as `State<T>`; one value per type.
+    /// Provides a value to handlers that take a [`State<T>`](crate::State) parameter.
+    ///
+    /// Each call of a handler gets a clone, so wrap large or mutable values in an [`Arc`]. You can provide one value of
+    /// each type. [`build`](Self::build) fails if a type is provided twice, or if a handler needs one that is missing.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// #[derive(Clone)]
+    /// struct TaxRate(f64);
+    ///
+    /// let builder = builder.state(TaxRate(0.2));
+    /// # }
+    /// ```
     pub fn state<T: SharedState>(mut self, value: T) -> Self {
         if !self.config.state.insert(value) {
             self.config.repeated_state.push(std::any::type_name::<T>());
@@ -102,7 +235,17 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Acknowledges messages of these types instead of dead-lettering them when no handler takes them.
+    /// Acknowledges and drops messages of these types if no handler matches them.
+    ///
+    /// By default, a message that matches no handler is dead-lettered.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.ignore(["CartViewed", "CartAbandoned"]);
+    /// # }
+    /// ```
     pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
         self.config
             .ignored
@@ -110,30 +253,71 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets schema and names of the tables.
+    /// Sets the schema and the names of the inbox's tables.
+    ///
+    /// By default, the tables are named `inbox_*` and live in the connection's current schema.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::Tables;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.tables(Tables::default().schema("messaging"));
+    /// # }
+    /// ```
     pub fn tables(mut self, tables: Tables) -> Self {
         self.config.tables = tables;
         self
     }
 
-    /// Runs the migrations in [`InboxBuilder::build`].
+    /// Makes [`build`](Self::build) create or upgrade the inbox's tables. Off by default.
+    ///
+    /// Several processes can do this concurrently. To migrate in a separate deployment step instead, use
+    /// [`migrate`](crate::migrate) or [`migration_sql`](crate::migration_sql).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.migrate_on_start();
+    /// # }
+    /// ```
     pub const fn migrate_on_start(mut self) -> Self {
         self.config.migrate = true;
         self
     }
 
-    /// How many messages are processed at once (default 4; SQLite: 1, and no more). Each takes a connection of
-    /// the pool while it has work.
+    /// Sets the number of workers. Defaults to 4. On SQLite, the default and the maximum are 1.
+    ///
+    /// Each worker runs one transaction at a time, and holds a connection from the pool while it has messages.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.concurrency(8);
+    /// # }
+    /// ```
     pub const fn concurrency(mut self, workers: usize) -> Self {
         self.config.concurrency = Some(workers);
         self
     }
 
-    /// How many of the workers one consumer may have at once, from 1 to the [concurrency](Self::concurrency). The
-    /// default is all but one if there are other consumers, so that a slow one does not stop them. Stored consumers
-    /// together leave one to the inline ones.
+    /// Limits how many workers one consumer can occupy, from 1 to the [concurrency](Self::concurrency).
     ///
-    /// Inline consumers of one source still share its [prefetch](Self::prefetch), so none gets further ahead of the slowest.
+    /// If there are several consumers, each defaults to all workers but one, so that a slow consumer cannot stall the
+    /// others. All stored consumers together also leave one worker for the inline consumers.
+    ///
+    /// Inline consumers of the same source share its [prefetch](Self::prefetch), so a fast one can get at most that
+    /// many messages ahead of the slowest.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.concurrency(8).consumer_concurrency("reports", 2);
+    /// # }
+    /// ```
     pub fn consumer_concurrency(mut self, consumer: impl Into<String>, workers: usize) -> Self {
         self.config
             .consumer_concurrency
@@ -141,109 +325,214 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// How many messages of one handler may share a transaction. The default is 16 for messages with an ordering key
-    /// (the handler's `order_by`, or the key of a source that orders by it) and with a concurrency of 1, and else 1,
-    /// which means that none do.
+    /// Sets the maximum number of messages of one handler that can share a transaction.
     ///
-    /// A shared commit is what makes many small messages fast. Messages share one only when they wait anyway, none
-    /// waits for others to come. When a shared transaction fails, each of its messages is tried alone, so what a
-    /// handler does outside of its transaction can happen once more. For the 200 messages after a failure each has a
-    /// savepoint, so that the next one that fails is rolled back alone.
+    /// Sharing a commit raises the throughput for small messages. Only messages that are already waiting are grouped,
+    /// so no message waits for a group to fill.
     ///
-    /// What a handler sets for its transaction (`SET LOCAL`, `set_config(.., true)`, `SET ROLE`, temporary tables) is
-    /// there for the messages behind it in the same transaction as well. A handler that sets something, the tenant of
-    /// row-level security for example, sets it for every message before it does anything else, or has
-    /// `own_transaction = true`.
+    /// Defaults to 16 for messages with an ordering key, and for all messages if the concurrency is 1. Otherwise, it
+    /// defaults to 1, which disables sharing. The ordering key comes from the handler's `order_by` option or from the
+    /// source.
     ///
-    /// With several workers, transactions that change many rows in the order of their messages meet in the rows that
-    /// they have in common: then they wait for each other, or end in a deadlock, which costs a second. An ordering key
-    /// that says which rows a message changes (`order_by = "payload:/account"`) keeps them apart: messages with the
-    /// same key go to the same worker. Without one, raise this only where messages that are in work at the same time
-    /// seldom touch the same rows.
+    /// Before you raise it, consider these effects:
+    ///
+    /// - **Handlers can run again.** If a shared transaction fails, each of its messages is retried alone, which
+    ///   repeats any effects outside the transaction. The next 200 messages each get a savepoint, so that another
+    ///   failure rolls back only one message.
+    /// - **Transaction state carries over.** `SET LOCAL`, `set_config(.., true)`, `SET ROLE` and temporary tables also
+    ///   affect later messages in the transaction. A handler that sets a tenant for row-level security, for example,
+    ///   must set it first for every message, or use `own_transaction = true`.
+    /// - **Lock conflicts become more likely.** Workers whose messages update the same rows wait for each other or
+    ///   deadlock. To prevent this, use an ordering key that identifies the rows, such as
+    ///   `order_by = "payload:/account"`. Messages with the same key go to the same worker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.messages_per_transaction(64);
+    /// # }
+    /// ```
     pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
         self.config.messages_per_transaction = Some(messages);
         self
     }
 
-    /// How many unsettled deliveries each source may have. The default is twice as many as can be in work, and at most
-    /// 4,096 or two batches: the concurrency times [`messages_per_transaction`](Self::messages_per_transaction), or
-    /// times the largest batch of a handler.
+    /// Sets the maximum number of unacknowledged deliveries for each source.
+    ///
+    /// The default is two full transactions for each worker: 2 × [`concurrency`](Self::concurrency) ×
+    /// [`messages_per_transaction`](Self::messages_per_transaction), or the largest batch size if that is higher. It is
+    /// capped at 4,096 or two full transactions, whichever is more. With the other defaults, this gives 128, or 32 on
+    /// SQLite.
+    ///
+    /// The prefetch must be at least as large as every handler's batch size.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.prefetch(256);
+    /// # }
+    /// ```
     pub const fn prefetch(mut self, deliveries: usize) -> Self {
         self.config.prefetch = Some(deliveries);
         self
     }
 
-    /// How long a claim waits for a copy of the message that another process has in work (default 5 s). After
-    /// that the delivery is tried again later; it counts nothing.
+    /// Sets how long a claim waits for another process that is handling the same message.
+    ///
+    /// When the timeout expires, the delivery is retried later. This does not count as an attempt. Defaults to 5
+    /// seconds, and must be between 1 millisecond and 10 minutes. MySQL and MariaDB round it up to whole seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.claim_timeout(Duration::from_secs(2));
+    /// # }
+    /// ```
     pub const fn claim_timeout(mut self, timeout: Duration) -> Self {
         self.config.settings.claim_timeout = timeout;
         self
     }
 
-    /// How long a COMMIT may take before its outcome counts as unknown (default 30 s).
+    /// Sets how long the inbox waits for the database to confirm a commit.
+    ///
+    /// When the timeout expires, the inbox closes the connection and looks up the claim to find out whether the commit
+    /// succeeded. This does not count as an attempt. Defaults to 30 seconds, and must be between 10 milliseconds and 1
+    /// hour.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.commit_timeout(Duration::from_secs(10));
+    /// # }
+    /// ```
     pub const fn commit_timeout(mut self, timeout: Duration) -> Self {
         self.config.settings.commit_timeout = timeout;
         self
     }
 
-    /// Sets how long shutdown waits for running handlers before rolling them back. Defaults to 25 seconds.
+    /// Sets how long shutdown waits for running handlers before rolling them back.
+    ///
+    /// Defaults to 25 seconds, and can be up to 1 day. Keep it below the time after which your platform kills the
+    /// process.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.shutdown_timeout(Duration::from_secs(8));
+    /// # }
+    /// ```
     pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
         self.config.settings.shutdown_timeout = timeout;
         self
     }
 
-    /// How long the messages that a process has taken from the database stay its own without a sign of life (default
-    /// 30 s, at least 1 s). Leases are renewed three times in that time, so a handler may take much longer. After a crash
-    /// the messages are tried again when it has passed.
+    /// Sets how long a lease on a stored message, a parked message or a step lasts unless it is renewed.
+    ///
+    /// A process renews its leases three times per period, so a handler can run for much longer than this. After a
+    /// crash, the messages are retried when their leases expire. Defaults to 30 seconds, and must be between 1 second
+    /// and 7 days.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.lease(Duration::from_secs(10));
+    /// # }
+    /// ```
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.config.settings.lease = lease;
         self
     }
 
-    /// Lets processes tell each other at once of messages that they have [stored](crate::guide::stored_mode) or
-    /// [published](crate::guide::outbox), with PostgreSQL's LISTEN and NOTIFY. Give it to those that write and to those that
-    /// process or relay; polling goes on.
+    /// Uses `LISTEN` and `NOTIFY` to tell other processes about new messages immediately. PostgreSQL only, and off by
+    /// default.
     ///
-    /// It costs each process a connection beside its pool, and each commit that writes one notification. PostgreSQL
-    /// lets only one such commit finish at a time. Not behind a pooler in transaction mode.
+    /// This applies to [stored](crate::guide::stored_mode) and [published](crate::guide::outbox) messages. Enable it
+    /// both in the processes that write them and in those that handle or relay them. [Polling](Self::poll_interval)
+    /// continues as a fallback.
+    ///
+    /// Each process opens one extra connection outside its pool. Each commit that writes such messages sends a
+    /// notification, and PostgreSQL completes those commits one at a time. This option cannot be combined with
+    /// [`behind_transaction_pooler`](Self::behind_transaction_pooler).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.listen_notify();
+    /// # }
+    /// ```
     pub const fn listen_notify(mut self) -> Self {
         self.config.settings.listen_notify = true;
         self
     }
 
-    /// How often the database is asked for stored, parked and replayed messages that are due, and for those in the
-    /// outbox (default 1 s). What this process itself has stored, parked or published does not wait for that.
+    /// Sets how often the inbox checks the database for stored, parked, replayed and outbox messages that are due.
+    ///
+    /// Messages that this process wrote do not wait for the next poll. Defaults to 1 second, and must be between 10
+    /// milliseconds and 1 hour.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.poll_interval(Duration::from_millis(250));
+    /// # }
+    /// ```
     pub const fn poll_interval(mut self, interval: Duration) -> Self {
         self.config.settings.poll_interval = interval;
         self
     }
 
-    /// Lets commits not wait for the disk while more messages wait, and acks their messages after the next commit
-    /// that does (PostgreSQL only). For slow disks: as fast as `synchronous_commit = off`, without its loss.
+    /// Lets consecutive commits share one disk flush, and delays their acks until that flush. PostgreSQL only, and off
+    /// by default.
     ///
-    /// A worker acks in groups of up to 64, at the latest when it has no more messages, or with the first commit 50 ms
-    /// after the first of the group. A crash of the server before that takes back effect and claim together, and the
-    /// redelivery does both again: no message is lost or applied twice.
+    /// On slow disks, this gives the speed of `synchronous_commit = off` without the risk of losing messages. If the
+    /// server crashes before the flush, it loses each claim together with its effects, and the broker redelivers the
+    /// message.
     ///
-    /// A transaction that has published always waits for the disk, so that no message goes out for what a crash takes
-    /// back. Publish through `Tx` or its `savepoint()`: what sqlx's nested `begin()` publishes is not noticed.
+    /// A worker flushes after 64 messages, when it runs out of messages, or at its first commit after 50 milliseconds.
+    /// A transaction that publishes a message always waits for the flush, so the relay never sends a message that a
+    /// crash could undo.
     ///
-    /// What it weakens: other sessions can see an effect that a crash then takes back until the redelivery. What they
-    /// do by it (a mail, a message sent by something else) is not taken back. And the processes of one consumer must
-    /// all have this option, or none: one without it acks a duplicate whose original may not be durable yet.
+    /// This option has the following limits:
     ///
-    /// Not behind a pooler that gives each transaction another server session (PgBouncer's transaction mode): the
-    /// session that committed must be the one that flushes, and a flush elsewhere is refused.
+    /// - **Enable it in all processes of a consumer, or in none.** A process without it could acknowledge a duplicate
+    ///   before the original is durable.
+    /// - Other sessions can read changes that a crash then undoes until the redelivery. If they act on those changes,
+    ///   for example by sending an email, that action is not undone.
+    /// - Publish only through [`Tx`](crate::Tx) or its `savepoint()`. The inbox does not detect messages that are
+    ///   published in a nested sqlx `begin()`.
+    /// - It cannot be combined with [`behind_transaction_pooler`](Self::behind_transaction_pooler), because the commit
+    ///   and the flush must use the same server session.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.ack_after_flush();
+    /// # }
+    /// ```
     pub const fn ack_after_flush(mut self) -> Self {
         self.config.settings.ack_after_flush = true;
         self
     }
 
-    /// States that a pooler in transaction mode stands between (PostgreSQL only): each transaction may have another
-    /// session of the server. `build()` refuses such a pooler without this.
+    /// Declares that the pool connects through a pooler in transaction mode, such as PgBouncer. PostgreSQL only.
     ///
-    /// PgBouncer needs these settings, so that nothing which a handler, the driver or the inbox leaves in a session of
-    /// the server reaches the next transaction in it:
+    /// Without this declaration, [`build`](Self::build) fails if it detects such a pooler.
+    ///
+    /// Configure PgBouncer as follows, so that no session state leaks from one transaction to the next:
     ///
     /// ```ini
     /// pool_mode = transaction
@@ -252,20 +541,43 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ignore_startup_parameters = extra_float_digits
     /// ```
     ///
-    /// and the inbox's pool needs
-    /// [`statement_cache_capacity(0)`](https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.statement_cache_capacity).
-    /// Migrations run over a direct connection: they lock a session. Of what is done with this pool outside of handlers,
-    /// statements with parameters need a transaction.
+    /// Also set `statement_cache_capacity(0)` on the pool, as in the example. If you use that pool outside handlers,
+    /// run statements with parameters in a transaction. Run migrations over a direct connection, because they take a
+    /// session-level lock.
     ///
-    /// What it costs: statements are prepared anew for each transaction, and claims have a round trip of their own. And
-    /// what a handler does after it ended our transaction itself is durable. After a raw COMMIT the message becomes
-    /// a dead letter (`handler_committed`); after a raw ROLLBACK it is retried, and those writes are repeated.
+    /// This mode is slower: statements are prepared again in every transaction, and claims need their own round trip.
+    /// It also cannot stop a handler from writing after it has ended the inbox's transaction. After a raw `COMMIT`, the
+    /// message is dead-lettered with the reason `handler_committed`. After a raw `ROLLBACK`, the message is retried,
+    /// and the writes that followed the `ROLLBACK` are repeated.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "postgres")]
+    /// # async fn example(options: sqlx::postgres::PgConnectOptions) -> sqlx::Result<()> {
+    /// let pool = sqlx::PgPool::connect_with(options.statement_cache_capacity(0)).await?;
+    /// let builder = inbox_runtime::Inbox::builder(pool).behind_transaction_pooler();
+    /// # Ok(()) }
+    /// ```
     pub const fn behind_transaction_pooler(mut self) -> Self {
         self.config.settings.behind_pooler = true;
         self
     }
 
-    /// Sets the retry delays and limits. A handler's own `retry(first = .., max_delay = ..)` takes precedence.
+    /// Sets the delays between the attempts of a failing message.
+    ///
+    /// By default, they start at 1 second and grow to 5 minutes. A handler's own `retry(first = .., max_delay = ..)`
+    /// option takes precedence.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::RetryPolicy;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.retry(RetryPolicy::default().max_delay(Duration::from_mins(1)));
+    /// # }
+    /// ```
     pub const fn retry(mut self, policy: RetryPolicy) -> Self {
         self.config.settings.retry = policy;
         self
@@ -290,51 +602,104 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Declares for how long a source can deliver a message again, even after an ack.
+    /// Declares how long a source can keep redelivering a message, even after an ack.
     ///
     /// Include manual redeliveries, such as replaying a dead-letter queue or resetting offsets. If the adapter also
     /// reports a window, the longer one applies. RabbitMQ reports none. [`build`](Self::build) fails unless the
     /// [retention](Self::retention) is at least an hour longer than the window.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.redelivery_window("orders", Duration::from_hours(7 * 24));
+    /// # }
+    /// ```
     pub fn redelivery_window(mut self, source: impl Into<String>, window: Duration) -> Self {
         self.config.redelivery_windows.push((source.into(), window));
         self
     }
 
-    /// Configures the [`CircuitBreaker`], or switches it off with `None`.
+    /// Configures the [`CircuitBreaker`], or disables it with `None`.
     ///
     /// By default, it opens after 10 permanent failures in a row, and then tries one new message per second.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::CircuitBreaker;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(100));
+    /// # }
+    /// ```
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.config.settings.breaker = breaker.into();
         self
     }
 
-    /// Keeps a message as a dead letter with the reason `collision` when another one with another payload was processed
-    /// under its id. The claim of the processed one stays. Without this (the default) it is a duplicate like any other,
-    /// and an error is logged.
+    /// Dead-letters a message that has the id of a processed message but a different payload. Off by default.
     ///
-    /// Leave it off where honest retries differ in their bytes: producers that serialise a message anew for each send,
-    /// webhooks with a counter of pending deliveries, SNS envelopes, gzip with the time in its header (payloads are
-    /// not inflated for this). Payloads are compared by the hash that the claim stored; a claim without one, or with one
-    /// of another algorithm, is compared with nothing.
-    ///
-    /// Such an entry is replayed only by
+    /// By default, the inbox logs an error and skips such a message as a duplicate. With this option, it stores a dead
+    /// letter with the reason `collision`. The original claim stays, so the dead letter can only be replayed with
     /// [`force_replay`](crate::admin::DeadLetters::force_replay).
+    ///
+    /// The inbox compares a hash of the raw payload, without decompressing it. Leave this option off if resending a
+    /// message can change its bytes, as with:
+    ///
+    /// - producers that serialize the message again for each send;
+    /// - webhooks that include a count of pending deliveries;
+    /// - SNS envelopes;
+    /// - gzip with a timestamp in its header.
+    ///
+    /// A claim that has no hash, or a hash from another algorithm, never causes a collision.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.dead_letter_collisions();
+    /// # }
+    /// ```
     pub const fn dead_letter_collisions(mut self) -> Self {
         self.config.settings.dead_letter_collisions = true;
         self
     }
 
-    /// Continues the [trace](crate::guide::monitoring#traces) that a message's `traceparent` names. Without this the header is
-    /// only passed on to what its handler publishes.
+    /// Connects each message's span to the [distributed trace](crate::guide::monitoring#traces) in its `traceparent`
+    /// header.
+    ///
+    /// Without a propagator, the inbox only copies that header to the messages that the handler publishes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::monitor::Propagator;
+    /// # use inbox_runtime::{InboxBuilder, InboxDatabase};
+    /// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>, open_telemetry: impl Propagator) {
+    /// // The guide has an implementation for `tracing-opentelemetry`.
+    /// let builder = builder.propagator(open_telemetry);
+    /// # }
+    /// ```
     pub fn propagator(mut self, propagator: impl Propagator) -> Self {
         self.config.traces = Traces(Some(Arc::new(propagator)));
         self
     }
 
-    /// Sets how often this process writes its counters and health to `inbox_reports`, for the
-    /// [CLI and the dashboard](crate::guide::operating). Defaults to 5 seconds; from 100 milliseconds to 1 minute.
+    /// Sets how often this process writes its counters and health to `inbox_reports`, for the [CLI and the
+    /// dashboard](crate::guide::operating).
     ///
-    /// With `None`, operators do not see this process, and it exports no table metrics. Processing is not affected.
+    /// Defaults to 5 seconds, and must be between 100 milliseconds and 1 minute. With `None`, operators do not see this
+    /// process, and it exports no table metrics. Processing is not affected.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.report_interval(Duration::from_secs(15));
+    /// # }
+    /// ```
     pub fn report_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.settings.report_interval = interval.into();
         self
@@ -348,7 +713,23 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Calls `hook` at each fail point of the path with the message id.
+    /// Calls `hook` with the message id whenever a message reaches a [`FailPoint`](crate::testing::FailPoint).
+    ///
+    /// Use this to write your own crash tests. [`TestInbox::checks`](crate::testing::TestInbox::checks) covers the
+    /// common cases.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")]
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.on_fail_point(|point, id| {
+    ///     if point == inbox_runtime::testing::FailPoint::AfterCommit && id == "order-1" {
+    ///         std::process::abort();
+    ///     }
+    /// });
+    /// # }
+    /// ```
     #[cfg(feature = "testing")]
     pub fn on_fail_point(
         mut self,
@@ -394,6 +775,21 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. If the future is dropped, migrations or consumer records may already have been
+    /// written, and building again is harmless.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{BuildError, InboxBuilder, InboxDatabase, shutdown_signal};
+    /// # async fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) -> Result<(), BuildError> {
+    /// let inbox = builder.build().await?;
+    /// inbox.run_until(shutdown_signal()).await;
+    /// # Ok(()) }
+    /// ```
     pub async fn build(self) -> Result<Inbox<Db>, BuildError> {
         self.build_boxed().await
     }

@@ -1,4 +1,4 @@
-//! Turns an application's configuration into that of the testing kit.
+//! Adapts an application's configuration for the test kit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::brokers::{MemoryBroker, MemorySource};
 use crate::db::InboxDatabase;
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
-    /// The same handlers on tables with this prefix, and on queues of `broker` that are named like their sources.
+    /// Keeps the handlers, but uses tables with `prefix` and replaces each source with a queue of `broker`.
     pub(crate) fn for_test(
         mut self,
         prefix: &str,
@@ -31,9 +31,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         config.settings.retention.purge = None;
         config.fault = Some(fault);
         let settings = &mut config.settings;
-        // Whatever waits does so in the database, where the kit can move its time.
+        // Parks every retry in the database, where the kit can advance its time.
         settings.retry.max_delay_in_memory = Duration::from_millis(1);
-        // One that a crashed process had asked for may be granted after the kit has ended the others.
+        // A lease that a crashed process requested may be granted after the kit has expired the others.
         settings.lease = Duration::from_secs(5);
         settings.breaker = None;
         settings.listen_notify = false;
@@ -43,7 +43,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     }
 }
 
-/// One for each name in a handler's `from`.
+/// Adds a source for each name in a handler's `from`.
 fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
     let named = config.specs().flat_map(|spec| spec.from);
     let mut names = BTreeSet::from_iter(named.map(|name| (*name).to_owned()));
@@ -58,7 +58,7 @@ fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBro
     config.shared_id_spaces.push(names);
 }
 
-/// Each finds ids where the real one does. An endpoint of an API stays: its answers come through its router.
+/// Each replacement reads ids like the real source. API endpoints stay, because tests call them through their router.
 fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
     for (name, mut source) in std::mem::take(&mut config.sources) {
         let real = source.capabilities();

@@ -1,4 +1,4 @@
-//! From the builder to an inbox: what can be set, and all that can be wrong with it.
+//! The builder, the validation of its settings, and the assembly of an inbox.
 
 mod assemble;
 mod build;

@@ -1,4 +1,4 @@
-//! What the builder was given, and the defaults that follow from it.
+//! The builder's values, and the defaults that are derived from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,10 +13,8 @@ use crate::observe::{FailPointHook, Traces};
 use crate::process::SharingLimits;
 use crate::settings::Settings;
 
-/// How many messages share a transaction by default.
 const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
 
-/// The largest default prefetch.
 const MAX_DEFAULT_PREFETCH: usize = 4096;
 
 pub(super) struct Config<Db: InboxDatabase> {
@@ -26,7 +24,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
-    /// More than one is refused.
+    /// The checks reject more than one.
     pub(super) publishers: Vec<Arc<dyn Publisher>>,
     pub(super) state: StateMap,
     pub(super) repeated_state: Vec<&'static str>,
@@ -44,7 +42,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) fault: Option<Arc<StatementFault>>,
 }
 
-/// A handler that was given to the builder and not checked yet.
+/// A registered handler that has not been validated yet.
 pub(super) struct Candidate<Db: InboxDatabase> {
     pub(super) spec: HandlerSpec,
     pub(super) requirements: Requirements,
@@ -106,13 +104,13 @@ impl<Db: InboxDatabase> Config<Db> {
         self.concurrency.or(Db::MAX_CONCURRENCY).unwrap_or(4)
     }
 
-    /// Each once.
+    /// Returns the distinct consumer names, sorted.
     pub(super) fn consumers(&self) -> Vec<&'static str> {
         let names: BTreeSet<_> = self.specs().map(|spec| spec.consumer).collect();
         names.into_iter().collect()
     }
 
-    /// By default all workers but one, which is left for the other consumers.
+    /// Defaults to all workers, minus one if there are other consumers.
     pub(super) fn workers_of(&self, consumer: &str) -> usize {
         let has_others = self.specs().any(|spec| spec.consumer != consumer);
         let by_default = self.concurrency().saturating_sub(has_others.into()).max(1);
@@ -121,7 +119,7 @@ impl<Db: InboxDatabase> Config<Db> {
             .map_or(by_default, |workers| *workers)
     }
 
-    /// By default twice what can be in work.
+    /// Defaults to two full groups for each worker.
     pub(super) fn prefetch(&self) -> usize {
         self.prefetch.unwrap_or_else(|| {
             let batches = self.specs().filter_map(|spec| Some(spec.batch?.max));
@@ -149,7 +147,7 @@ impl<Db: InboxDatabase> Config<Db> {
         }
     }
 
-    /// An endpoint is a scope by itself: senders use one id for the same event at several of them.
+    /// An HTTP endpoint is scoped by default, because a sender uses the same event id for all of its endpoints.
     pub(super) fn scope_of(&self, name: &str, source: &dyn Source) -> Option<String> {
         if let Some((_, scope)) = self.id_scopes.iter().find(|(of, _)| of == name) {
             return Some(scope.clone());

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use crate::wording::out_of_range;
 
-/// Configures the circuit breaker that keeps a bad deploy from draining a queue into dead letters.
+/// Settings for the circuit breaker, which keeps a bad deploy from dead-lettering a whole queue.
 ///
-/// Each handler has a breaker, and each source has one for messages that no handler takes.
+/// Each handler has a breaker, and each source has one for messages that match no handler. A breaker has three states:
 ///
-/// | state | behavior |
-/// |---|---|
-/// | closed | Messages run normally. After [`failure_threshold`](Self::failure_threshold) permanent failures without a success in between, the breaker opens. |
-/// | open | Messages stay unacknowledged, so the broker stops delivering when the prefetch is full. [`Health`](crate::monitor::Health) shows an alert. |
-/// | half-open | Once per [`probe_interval`](Self::probe_interval), one message runs. If it succeeds, the breaker closes. If it fails, it is parked without spending an attempt. |
+/// - **Closed.** Messages run normally. The breaker opens after [`failure_threshold`](Self::failure_threshold)
+///   permanent failures without a success in between.
+/// - **Open.** Messages stay unacknowledged, so the broker stops delivering when the prefetch is full.
+///   [`Health`](crate::monitor::Health) shows an alert.
+/// - **Half-open.** One message runs per [`probe_interval`](Self::probe_interval). If it succeeds, the breaker closes.
+///   If it fails, it is parked, and no attempt is counted.
 ///
-/// A permanent failure is a message that has no handler or id, cannot be decoded, runs out of attempts, or, in inline mode, keeps failing
-/// because of the schema. [Rejections](crate::HandlerError::reject) never count. The breaker applies only to messages from
-/// brokers and from the database, and its state is local to the process.
+/// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. In inline mode,
+/// repeated schema errors also count. [Rejections](crate::HandlerError::reject) never count. The breaker applies only
+/// to messages from brokers and from the database, and its state is local to the process.
 ///
 /// # Examples
 ///
@@ -26,7 +27,7 @@ use crate::wording::out_of_range;
 /// use inbox_runtime::{CircuitBreaker, Inbox};
 ///
 /// let tolerant = Inbox::builder(pool.clone()).circuit_breaker(CircuitBreaker::default().failure_threshold(100));
-/// let switched_off = Inbox::builder(pool).circuit_breaker(None);
+/// let disabled = Inbox::builder(pool).circuit_breaker(None);
 /// # }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +47,12 @@ impl Default for CircuitBreaker {
 
 impl CircuitBreaker {
     /// Sets how many permanent failures in a row open the breaker. Must be at least 1. Defaults to 10.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let breaker = inbox_runtime::CircuitBreaker::default().failure_threshold(100);
+    /// ```
     #[must_use]
     pub const fn failure_threshold(mut self, failures: u32) -> Self {
         self.failure_threshold = failures;
@@ -55,6 +62,13 @@ impl CircuitBreaker {
     /// Sets how often an open breaker admits a new message, from 1 millisecond to 1 hour. Defaults to 1 second.
     ///
     /// Parked messages that are due are admitted at the same rate, in addition to new ones.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let breaker = inbox_runtime::CircuitBreaker::default().probe_interval(Duration::from_secs(10));
+    /// ```
     #[must_use]
     pub const fn probe_interval(mut self, interval: Duration) -> Self {
         self.probe_interval = interval;

@@ -1,4 +1,4 @@
-//! The builder's plain values with their defaults. Each is documented at its method of the builder.
+//! The settings and their defaults. The builder's methods document them.
 
 mod breaker;
 mod relay;

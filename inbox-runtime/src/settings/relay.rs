@@ -1,18 +1,39 @@
-//! What a relay does with a message that its broker does not take.
+//! The relay's policy for messages that cannot be published.
 
 use std::time::Duration;
 
 use inbox_core::OnDeadLetter;
 
-/// When a [relay](crate::InboxBuilder::relay) sets a message aside, and what becomes of those behind it.
+/// Settings that decide when a [relay](crate::InboxBuilder::relay) dead-letters a message.
 ///
-/// | the publisher answers | the message |
+/// Pass them to [`InboxBuilder::relay_policy`](crate::InboxBuilder::relay_policy). The relay's action depends on the
+/// publisher's error:
+///
+/// | Error | Action |
 /// |---|---|
-/// | [`Invalid`](crate::brokers::PublishError::Invalid) | is set aside at once |
-/// | [`Unroutable`](crate::brokers::PublishError::Unroutable) | is tried again, and set aside after [`unroutable_for`](Self::unroutable_for) |
-/// | [`Rejected`](crate::brokers::PublishError::Rejected), [`Failed`](crate::brokers::PublishError::Failed) | is tried again for as long as it takes |
+/// | [`Invalid`] | Dead-letters the message immediately. |
+/// | [`Unroutable`] | Retries, and dead-letters the message after [`unroutable_for`](Self::unroutable_for). |
+/// | [`Rejected`], [`Failed`] | Retries indefinitely. |
 ///
-/// Attempts are 0.2 s apart at first, and 10 s in the end. Messages of other keys go on meanwhile.
+/// The delay between retries doubles from 200 milliseconds up to 10 seconds. Meanwhile, the relay keeps sending
+/// messages with other ordering keys.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// use inbox_runtime::handler::OnDeadLetter;
+/// use inbox_runtime::outbox::RelayPolicy;
+///
+/// let policy = RelayPolicy::default()
+///     .unroutable_for(Duration::from_mins(10))
+///     .on_dead_letter(OnDeadLetter::Continue);
+/// ```
+///
+/// [`Invalid`]: crate::brokers::PublishError::Invalid
+/// [`Unroutable`]: crate::brokers::PublishError::Unroutable
+/// [`Rejected`]: crate::brokers::PublishError::Rejected
+/// [`Failed`]: crate::brokers::PublishError::Failed
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RelayPolicy {
     pub(crate) unroutable_for: Duration,
@@ -29,15 +50,33 @@ impl Default for RelayPolicy {
 }
 
 impl RelayPolicy {
-    /// How long a message waits for its queue or topic to be made (default 1 hour). An outage begins that time anew.
+    /// Sets how long the relay retries a message whose queue or topic does not exist. Defaults to 1 hour.
+    ///
+    /// A broker outage restarts this period.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::outbox::RelayPolicy::default().unroutable_for(Duration::from_mins(10));
+    /// ```
     #[must_use]
     pub const fn unroutable_for(mut self, time: Duration) -> Self {
         self.unroutable_for = time;
         self
     }
 
-    /// Whether the later messages of a key wait for one that was set aside, until an [operator](crate::admin::Outbox) retries
-    /// or discards it (the default), or go on without it.
+    /// Sets whether a dead letter blocks later messages with the same ordering key.
+    ///
+    /// With the default, [`OnDeadLetter::Stop`], they wait until an operator [retries or
+    /// discards](crate::admin::Outbox) the dead letter. With [`OnDeadLetter::Continue`], they are sent without it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{handler::OnDeadLetter, outbox::RelayPolicy};
+    /// let policy = RelayPolicy::default().on_dead_letter(OnDeadLetter::Continue);
+    /// ```
     #[must_use]
     pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {
         self.on_dead_letter = policy;

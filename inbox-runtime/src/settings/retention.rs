@@ -55,6 +55,14 @@ impl Retention {
     /// Keeps every row: this process does not purge, and `inbox purge` uses a retention of 100 years.
     ///
     /// Other processes on the same tables still purge according to their own retention.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.retention(inbox_runtime::Retention::forever());
+    /// # }
+    /// ```
     #[must_use]
     pub const fn forever() -> Self {
         Self {
@@ -70,6 +78,13 @@ impl Retention {
     /// **A message that is delivered again after this time is processed again.** The time must therefore exceed the
     /// [redelivery window](crate::InboxBuilder::redelivery_window) of every source by at least an hour. Attempt counts
     /// and the results of steps expire after the same time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let retention = inbox_runtime::Retention::default().processed(Duration::from_hours(30 * 24));
+    /// ```
     #[must_use]
     pub const fn processed(mut self, time: Duration) -> Self {
         self.processed = time;
@@ -79,6 +94,13 @@ impl Retention {
     /// Sets how long a finished stored message is kept for replay, from zero to 100 years. Defaults to 7 days.
     ///
     /// Its claim is kept for the [processed](Self::processed) time, so a short time does not let duplicates through.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let retention = inbox_runtime::Retention::default().stored(Duration::from_hours(48));
+    /// ```
     #[must_use]
     pub const fn stored(mut self, time: Duration) -> Self {
         self.stored = time;
@@ -88,6 +110,13 @@ impl Retention {
     /// Sets how long a sent message stays in the outbox, from zero to 100 years. Defaults to 1 day.
     ///
     /// Only a process with a relay uses this setting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let retention = inbox_runtime::Retention::default().sent(Duration::from_hours(1));
+    /// ```
     #[must_use]
     pub const fn sent(mut self, time: Duration) -> Self {
         self.sent = time;
@@ -99,6 +128,13 @@ impl Retention {
     /// One process purges at a time, for all consumers and according to its own retention. Give all processes on the
     /// same tables the same retention. With `None`, the tables grow unless another process or `inbox purge` deletes
     /// the expired rows.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// // A scheduled job runs `inbox purge` instead.
+    /// let retention = inbox_runtime::Retention::default().purge(None);
+    /// ```
     #[must_use]
     pub fn purge(mut self, policy: impl Into<Option<PurgePolicy>>) -> Self {
         self.purge = policy.into();
@@ -124,10 +160,20 @@ impl Retention {
     }
 }
 
-/// Sets the pace at which the purge deletes expired rows. Pass it to [`Retention::purge`].
+/// Settings for the pace at which the purge deletes expired rows. Pass them to [`Retention::purge`].
 ///
 /// Each batch is one short transaction. The pause between batches matters more than their size: without it, the purge
 /// slows down the claims of new messages.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// use inbox_runtime::{PurgePolicy, Retention};
+///
+/// let gentle = PurgePolicy::default().rows(1000).pause(Duration::from_millis(500));
+/// let retention = Retention::default().purge(gentle);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PurgePolicy {
     pub(crate) rows: u32,
@@ -147,6 +193,12 @@ impl Default for PurgePolicy {
 
 impl PurgePolicy {
     /// Sets the maximum number of rows per batch, from 1 to 100,000. Defaults to 5,000.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let policy = inbox_runtime::PurgePolicy::default().rows(1000);
+    /// ```
     #[must_use]
     pub const fn rows(mut self, rows: u32) -> Self {
         self.rows = rows;
@@ -154,6 +206,13 @@ impl PurgePolicy {
     }
 
     /// Sets the pause between batches, from 1 millisecond to 10 minutes. Defaults to 100 milliseconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::PurgePolicy::default().pause(Duration::from_millis(500));
+    /// ```
     #[must_use]
     pub const fn pause(mut self, pause: Duration) -> Self {
         self.pause = pause;
@@ -164,6 +223,13 @@ impl PurgePolicy {
     ///
     /// The first run starts after 10% to 20% of the interval. A run ends when no expired rows are left, or when
     /// another process is purging.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::PurgePolicy::default().interval(Duration::from_mins(10));
+    /// ```
     #[must_use]
     pub const fn interval(mut self, interval: Duration) -> Self {
         self.interval = interval;

@@ -7,11 +7,23 @@ use inbox_core::RetryDelays;
 use crate::backoff;
 use crate::wording::out_of_range;
 
-/// Sets the delays between the attempts of a message.
+/// Settings for the delays between the attempts of a message.
 ///
-/// The first five delays equal the [first delay](Self::first_delay). After that, a delay is about a quarter of the time that
-/// the message has spent failing, up to the [maximum](Self::max_delay). So after a two-minute outage, messages run again within
-/// about 30 seconds. Jitter adds up to 25% to each delay, so that messages that failed together do not return together.
+/// Pass them to [`InboxBuilder::retry`](crate::InboxBuilder::retry).
+///
+/// The first five delays equal the [first delay](Self::first_delay). After that, a delay is about a quarter of the time
+/// that the message has spent failing, up to the [maximum](Self::max_delay). So after a two-minute outage, messages run
+/// again within about 30 seconds. Jitter adds up to 25% to each delay, so that messages that failed together are not
+/// retried together.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// let policy = inbox_runtime::RetryPolicy::default()
+///     .first_delay(Duration::from_millis(200))
+///     .max_delay(Duration::from_mins(1));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
     pub(crate) first: Duration,
@@ -35,14 +47,28 @@ impl RetryPolicy {
     /// The upper limit of every delay.
     pub(crate) const DAY: Duration = Duration::from_hours(24);
 
-    /// The delay after the first failure of a handler (default 1 s).
+    /// Sets the delay after each of a message's first five failures. Must be above zero. Defaults to 1 second.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::RetryPolicy::default().first_delay(Duration::from_millis(200));
+    /// ```
     #[must_use]
     pub const fn first_delay(mut self, delay: Duration) -> Self {
         self.first = delay;
         self
     }
 
-    /// Sets the maximum delay after a handler failure. Defaults to 5 minutes.
+    /// Sets the maximum delay after a failure, from the first delay to 1 day. Defaults to 5 minutes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::RetryPolicy::default().max_delay(Duration::from_hours(1));
+    /// ```
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
         self.max_delay = delay;
@@ -52,22 +78,38 @@ impl RetryPolicy {
     /// Sets the maximum delay that a failed message spends in memory if its broker cannot delay redeliveries.
     ///
     /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, it is parked in
-    /// `inbox_messages` and acknowledged. Defaults to 1 second.
+    /// `inbox_messages` and acknowledged. Defaults to 1 second, and must be between 1 millisecond and 1 day.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let policy = inbox_runtime::RetryPolicy::default().max_delay_in_memory(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
         self.max_delay_in_memory = delay;
         self
     }
 
-    /// How often a handler is run in quick succession when it meets conflicts: a serialization failure, a deadlock, a
-    /// busy database (default 5, at least 1). Then its message waits at least the first delay. No attempt is counted.
+    /// Sets how many times a handler runs in quick succession when its transaction conflicts with another one.
+    ///
+    /// A conflict is a serialization failure, a deadlock or a busy database. After this many runs, the message waits
+    /// for at least the [first delay](Self::first_delay). Conflicts never count as attempts. Defaults to 5, and must be
+    /// at least 1.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let policy = inbox_runtime::RetryPolicy::default().max_conflict_runs(10);
+    /// ```
     #[must_use]
     pub const fn max_conflict_runs(mut self, runs: u32) -> Self {
         self.max_conflict_runs = runs;
         self
     }
 
-    /// What contradicts itself.
+    /// Returns one message for each value that is out of range.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.delay_problem());
         let (in_memory, min) = (self.max_delay_in_memory, Duration::from_millis(1));
@@ -94,14 +136,14 @@ impl RetryPolicy {
         })
     }
 
-    /// The policy of one handler, whose own delays come first.
+    /// Overrides the delays with those that a handler sets.
     pub(crate) fn of_handler(mut self, delays: RetryDelays) -> Self {
         self.first = delays.first.unwrap_or(self.first);
         self.max_delay = delays.max_delay.unwrap_or(self.max_delay);
         self
     }
 
-    /// The delay after the n-th counted failure of a handler.
+    /// Returns the delay after the n-th counted failure of a handler.
     pub(crate) fn after_failure(&self, failures: u32) -> Duration {
         backoff::gradual(self.first, self.max_delay, failures)
     }

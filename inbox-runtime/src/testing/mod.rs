@@ -1,7 +1,9 @@
-//! Test your handlers on your own database: [`TestInbox`], and the [chapter of the guide](crate::guide::testing).
+//! Tools for testing your handlers against a real database, without a broker.
 //!
-//! The rest is for tests of your own design. A hook can stop or observe the path at each [`FailPoint`], and [`TimeLimit`] waits.
-//! To test a broker adapter, use the `inbox-conformance` crate.
+//! Start with [`TestInbox`] and the [Testing](crate::guide::testing) chapter of the guide.
+//!
+//! To write your own crash tests, use [`on_fail_point`](crate::InboxBuilder::on_fail_point) and [`TimeLimit`]. To test
+//! a broker adapter, use the `inbox-conformance` crate.
 
 mod kit;
 #[doc(hidden)]

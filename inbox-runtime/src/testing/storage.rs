@@ -11,7 +11,7 @@ pub use crate::db::{
 };
 use crate::db::{DeadLetterRows, InboxDatabase, InspectOptions};
 
-/// Inspects the default tables as startup does, and returns what [`Session::open`] needs.
+/// Inspects the default tables as startup does, and returns the configuration for [`Session::open`].
 pub async fn inspect<Db: InboxDatabase>(pool: &Pool<Db>) -> sqlx::Result<SessionConfig<Db>> {
     let options = InspectOptions {
         claim_timeout: Duration::from_secs(5),
@@ -35,7 +35,7 @@ pub async fn store_dead_letter<Db: InboxDatabase>(
         .await
 }
 
-/// Returns how many workers can write at once, if the database limits that.
+/// Returns how many workers can write concurrently, if the database limits that.
 #[must_use]
 pub const fn max_concurrency<Db: InboxDatabase>() -> Option<usize> {
     Db::MAX_CONCURRENCY

@@ -1,17 +1,28 @@
-//! A time limit for tests that does not count the time in which the machine stood still.
+//! A timeout for tests that tolerates a stalled machine.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The most time that counts between two checks.
+/// The maximum time that is counted between two checks.
 const MAX_TICK: Duration = Duration::from_secs(1);
 
-/// A time limit for tests.
+/// A timeout for tests that tolerates a stalled machine.
 ///
-/// When the machine stands still (a suspended laptop, a crowded host), an ordinary deadline expires and fails the test.
-/// Here such a pause counts as one second.
+/// An ordinary deadline expires while a laptop is suspended or a host is overloaded, and fails the test. A `TimeLimit`
+/// counts such a stall as one second.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # use inbox_runtime::{brokers::MemoryBroker, testing::TimeLimit};
+/// # async fn example(broker: MemoryBroker) {
+/// let limit = TimeLimit::new(Duration::from_secs(10));
+/// limit.wait_for(broker.until_idle()).await.expect("the queue should be empty by now");
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct TimeLimit {
     left: Duration,
@@ -19,7 +30,7 @@ pub struct TimeLimit {
 }
 
 impl TimeLimit {
-    /// Starts a limit of `time`.
+    /// Starts a time limit that expires after `time`.
     #[must_use]
     pub fn new(time: Duration) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! Each mistake is one problem that names its value, and a correct configuration has none.
+//! Each mistake produces one problem that names its value, and a correct configuration produces none.
 
 use std::time::Duration;
 

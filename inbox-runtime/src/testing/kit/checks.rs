@@ -1,4 +1,4 @@
-//! The tests that every handler should have.
+//! Built-in checks that a handler's effect happens exactly once.
 
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,17 +13,29 @@ use crate::brokers::MemoryBroker;
 use crate::db::InboxDatabase;
 use crate::observe::FailPoint;
 
-/// How often a message is waited for that is not processed yet.
+/// How many times a check waits for a message to be processed.
 const ROUNDS: usize = 10;
 
-/// How long the first of two copies stays in its transaction, for the second to run into it.
+/// How long the first of two copies keeps its transaction open, so that the second one overlaps with it.
 const OVERLAP: Duration = Duration::from_millis(50);
 
 impl<Db: InboxDatabase> TestInbox<'_, Db> {
-    /// Ready-made checks that a message has its effect once, whatever happens.
+    /// Returns the built-in [`Checks`], which verify that a message takes effect exactly once.
     ///
-    /// `message(n)` makes the n-th of many messages that differ, also in their ids. `effect` reads a number that each of
-    /// them changes by the same amount, such as the count of a table's rows or a balance.
+    /// - `message(n)` builds the nth test message. Each one needs a unique id.
+    /// - `effect()` returns a number that each message changes by the same amount, such as a row count or a balance.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{TestInbox, message};
+    /// # #[cfg(feature = "postgres")]
+    /// # async fn example(inbox: TestInbox<'_, sqlx::Postgres>, pool: sqlx::PgPool) {
+    /// let order = |n| message(format!("order-{n}"), &4200);
+    /// let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);
+    /// inbox.checks(order, charges).all().await;
+    /// # }
+    /// ```
     pub fn checks<Message, Effect>(
         &self,
         message: Message,
@@ -41,9 +53,14 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
     }
 }
 
-/// Checks of your handlers, from [`TestInbox::checks`].
+/// Checks that your handlers take effect exactly once. See [`TestInbox::checks`] for an example.
 ///
-/// Each first delivers a message undisturbed, to learn its effect. Then it **panics** if a disturbed one has another.
+/// Each check first delivers a message normally and measures its effect. It then delivers more messages while injecting
+/// faults, and compares their effects with the first.
+///
+/// # Panics
+///
+/// Each check panics if a message is not processed, has no effect, or has a different effect than the first one.
 #[must_use = "nothing is checked without `.all().await`"]
 pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
     inbox: &'i TestInbox<'i, Db>,
@@ -51,13 +68,13 @@ pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
     effect: Effect,
 }
 
-/// What an undisturbed message does.
+/// The effect and the fail points of a normal delivery.
 struct Baseline {
     change: i64,
     points: Vec<FailPoint>,
 }
 
-/// A message on its way.
+/// A message under test.
 struct Trial {
     source: String,
     message: Envelope,
@@ -70,7 +87,7 @@ where
     Message: FnMut(i64) -> Envelope,
     Effect: AsyncFnMut() -> sqlx::Result<i64>,
 {
-    /// All four.
+    /// Runs all four checks.
     pub async fn all(&mut self) {
         self.duplicate().await;
         self.two_copies_at_once().await;
@@ -78,7 +95,7 @@ where
         self.swallowed_errors().await;
     }
 
-    /// A message that comes again does nothing.
+    /// Checks that a second delivery of a message has no effect.
     pub async fn duplicate(&mut self) {
         let (process, baseline) = self.begin().await;
         let trial = self.trial(&process).await;
@@ -89,7 +106,7 @@ where
             .await;
     }
 
-    /// A copy that reaches a second process, while the first is in its transaction, does nothing.
+    /// Checks that a message takes effect once when two inboxes receive it concurrently.
     pub async fn two_copies_at_once(&mut self) {
         let (first, baseline) = self.begin().await;
         let second = self.process().await;
@@ -118,9 +135,9 @@ where
         .await;
     }
 
-    /// The process crashes at each [`FailPoint`] that the message takes, and the next one finishes the work.
+    /// Crashes the inbox at each [`FailPoint`] that the message reaches, restarts it, and checks the effect.
     ///
-    /// This finds what a handler writes past its transaction, through a pool or to another service.
+    /// This detects writes outside the handler's transaction, such as through a pool or to another service.
     pub async fn crash_at_each_fail_point(&mut self) {
         let (mut process, baseline) = self.begin().await;
         for (passed, point) in baseline.points.iter().enumerate() {
@@ -134,9 +151,9 @@ where
         }
     }
 
-    /// Each statement of the handler fails once, and the handler must not return `Ok` then.
+    /// Makes each of the handler's SQL statements fail once, and checks that the handler returns the error.
     ///
-    /// Statements in a savepoint do not fail, nor those that run on the connection itself (`&mut **tx`).
+    /// Statements in a savepoint are skipped, as are those that run directly on the connection (`&mut **tx`).
     pub async fn swallowed_errors(&mut self) {
         let (process, baseline) = self.begin().await;
         let calls = |points: &[FailPoint]| {
@@ -232,7 +249,7 @@ impl Trial {
     }
 }
 
-/// Lets time pass until the message is processed.
+/// Advances the clock until the message is processed.
 async fn finish<Db: InboxDatabase>(process: &Process<Db>, trial: &Trial, what: &str) {
     let route = process.route(Some(&trial.source), &trial.message);
     for round in 1..=ROUNDS {

@@ -1,4 +1,4 @@
-//! An application's inbox in a test.
+//! `TestInbox`, the entry point of the test kit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,28 +15,52 @@ use crate::config::InboxBuilder;
 use crate::db::{InboxDatabase, PublishOutcome, Session};
 use crate::observe::Monitor;
 
-/// Your handlers on your database, behind the real path, with a broker in memory and a clock that the test moves.
+/// An inbox for tests, with an in-memory broker and a simulated clock.
 ///
-/// The [guide](crate::guide::testing) has examples. The lifetime is that of what its configuration borrows; a function that
-/// returns one gives a `move` closure, and writes `TestInbox<'static, Postgres>`.
+/// It runs your handlers against a real database, through the same code as in production. See
+/// [Testing](crate::guide::testing) in the guide.
+///
+/// The lifetime `'a` is that of the closure passed to [`start`](Self::start). To return a
+/// `TestInbox<'static, Postgres>` from a helper function, use a `move` closure.
 ///
 /// # Panics
 ///
-/// Every method does when the test cannot go on, and says why: the configuration is refused, the database is away, a
-/// table that a handler needs is missing. What a handler makes of a message is an [`Outcome`].
+/// The methods panic if the test cannot continue, for example because the configuration is invalid, the database is
+/// unavailable, or a table is missing. A handler's failure does not panic, and is returned as an [`Outcome`].
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "postgres")]
+/// # mod example {
+/// # use inbox_runtime::{Tx, inbox_handler};
+/// use inbox_runtime::testing::{Outcome, TestInbox, message};
+///
+/// # #[inbox_handler(consumer = "billing")]
+/// # async fn charge(_cents: i64, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
+/// # async fn run(pool: sqlx::PgPool) {
+/// let inbox = TestInbox::start(&pool, |builder| builder.register(charge::handler())).await;
+/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, Outcome::Processed);
+/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, Outcome::Duplicate);
+/// # }
+/// # }
+/// ```
 pub struct TestInbox<'a, Db: InboxDatabase> {
-    // In this order: the process ends before its tables go.
+    // Declared first, so that the process stops before its tables are dropped.
     process: Arc<Process<Db>>,
     pub(super) setup: Arc<Setup<'a, Db>>,
     pub(super) source: Option<String>,
 }
 
 impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
-    /// Starts an inbox on the database of `pool`, as `configure` sets it up: `|inbox| inbox.register(charge::handler())`.
+    /// Starts a test inbox on the database of `pool`. `configure` registers the handlers and their state.
     ///
-    /// That may be the function that configures production. Its sources become queues in memory, and its relay sends
-    /// nothing; no broker is connected to. The inbox has tables of its own, which are dropped with it, so it sees nothing
-    /// of what waits in a development database. What handlers commit to your tables stays.
+    /// You can pass the function that configures your production inbox. The test inbox never connects to a broker: it
+    /// replaces the sources with in-memory queues and does not run the relay. It also disables the circuit breaker and
+    /// the purge.
+    ///
+    /// The test inbox creates its own inbox tables and drops them when it is dropped, so it never sees other messages
+    /// in a development database. Changes that handlers commit to your tables remain.
     pub async fn start(
         pool: &Pool<Db>,
         configure: impl Fn(InboxBuilder<Db>) -> InboxBuilder<Db> + Send + Sync + 'a,
@@ -49,7 +73,18 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         }
     }
 
-    /// The same inbox, for messages from this source. Needed only if handlers of several sources take their type.
+    /// Returns a handle to the same inbox that delivers messages from the named source.
+    ///
+    /// This is only necessary if a message matches handlers on more than one source.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{TestInbox, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// inbox.source("orders-eu").deliver(message("order-1", &4200)).await;
+    /// # }
+    /// ```
     #[must_use]
     pub fn source(&self, name: &str) -> Self {
         Self {
@@ -59,12 +94,34 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         }
     }
 
-    /// Takes a message through the path, also to a stored handler, and returns what became of it.
+    /// Delivers a message, runs its handlers, and returns the outcome.
+    ///
+    /// This also waits for handlers in stored mode. To run retries, call [`advance`](Self::advance).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// let order = message("order-1", &4200).message_type("OrderPlaced");
+    /// assert_eq!(inbox.deliver(order).await, Outcome::Processed);
+    /// # }
+    /// ```
     pub async fn deliver(&self, message: Envelope) -> Outcome {
         self.deliver_all([message]).await.swap_remove(0)
     }
 
-    /// The same for messages that are there at once, as a batch handler would find them.
+    /// Delivers several messages together, and returns their outcomes in order. Use this to test batch handlers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// let outcomes = inbox.deliver_all([message("order-1", &4200), message("order-2", &150)]).await;
+    /// assert_eq!(outcomes, [Outcome::Processed, Outcome::Processed]);
+    /// # }
+    /// ```
     pub async fn deliver_all(&self, messages: impl IntoIterator<Item = Envelope>) -> Vec<Outcome> {
         let (process, mut sent) = (&self.process, Vec::new());
         for message in messages {
@@ -87,13 +144,27 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         outcomes
     }
 
-    /// What has become of a message that was delivered, by now.
+    /// Returns the current outcome of a message that was delivered earlier.
+    ///
+    /// See [`advance`](Self::advance) for an example.
     pub async fn outcome(&self, message: &Envelope) -> Outcome {
         let route = self.process.route(self.source.as_deref(), message);
         self.process.outcome(route, message).await
     }
 
-    /// The consumers that take a message, sorted by name. One that is missing here has a wrong `on` or `from`.
+    /// Returns the names of the consumers that handle a message, sorted.
+    ///
+    /// Use this to catch a typo in a handler's `on` or `from` option.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{TestInbox, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// let order = message("order-1", &4200).message_type("OrderPlaced");
+    /// assert_eq!(inbox.consumers_of(&order), ["billing", "shipping"]);
+    /// # }
+    /// ```
     #[must_use]
     pub fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
         let route = self.process.route(self.source.as_deref(), message);
@@ -104,14 +175,40 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         consumers
     }
 
-    /// Lets `time` pass at once for all that waits. Retries happen as they would, each when its delay is over.
+    /// Moves the inbox's clock forward without waiting, and runs each retry or delayed message as it becomes due.
     ///
-    /// It does that by making the inbox's rows older, so `now()` in your own SQL stays the real time. Nothing is purged.
+    /// This works by backdating the inbox's rows, so `now()` in your own SQL still returns the real time. No rows are
+    /// purged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// let order = message("order-1", &4200);
+    /// assert!(matches!(inbox.deliver(order.clone()).await, Outcome::Failed(_)));
+    ///
+    /// inbox.advance(Duration::from_mins(5)).await;
+    /// assert_eq!(inbox.outcome(&order).await, Outcome::Processed);
+    /// # }
+    /// ```
     pub async fn advance(&self, time: Duration) {
         self.process.advance(time).await;
     }
 
-    /// Takes from the outbox what a relay would have sent since the last call.
+    /// Returns the outbox messages that a relay would have sent since the last call, and marks them as sent.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::TestInbox;
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// let published = inbox.published().await;
+    /// assert_eq!(published[0].destination, "receipts");
+    /// assert_eq!(published[0].json::<i64>(), 4200);
+    /// # }
+    /// ```
     pub async fn published(&self) -> Vec<Published> {
         let (cx, mut published) = (&self.process.cx, Vec::new());
         let mut session =
@@ -136,14 +233,15 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         published
     }
 
-    /// The counts of each consumer.
+    /// Returns a handle to this inbox's counters and health.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         self.process.cx.monitor.clone()
     }
 
-    /// Its tables, to open an [`Admin`](crate::Admin) on. What is replayed runs with the next
-    /// [`advance`](Self::advance).
+    /// Returns the names of this inbox's tables, so that you can open an [`Admin`](crate::Admin) on them.
+    ///
+    /// Messages that you replay run during the next call to [`advance`](Self::advance).
     #[must_use]
     pub fn tables(&self) -> Tables {
         self.setup.tables.get().cloned().unwrap_or_default()

@@ -1,14 +1,24 @@
-//! What a test gives to its inbox, and what it gets back.
+//! The test kit's messages and outcomes.
 
 use inbox_core::Envelope;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A message with this id, and `body` as JSON. For a handler with `on`, add `.message_type("OrderPlaced")`.
+/// Creates a test message with the given id and a JSON payload.
+///
+/// If the handler has an `on` option, also set the [message type](Envelope::message_type()).
 ///
 /// # Panics
 ///
-/// If the body cannot be JSON.
+/// Panics if `body` cannot be serialized as JSON.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::testing::message;
+/// let body = serde_json::json!({ "account": "ada", "cents": 4200 });
+/// let order = message("order-1", &body).message_type("OrderPlaced");
+/// ```
 pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envelope {
     let envelope = Envelope::json(body);
     envelope
@@ -16,40 +26,44 @@ pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envel
         .id(id)
 }
 
-/// What became of a message. If its consumers differ, it is the one that is listed last here.
+/// The result of delivering a message to a [`TestInbox`](super::TestInbox).
+///
+/// If several consumers handle the message, this is the worst of their outcomes. The variants are listed from best to
+/// worst.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// No handler takes its type, and the builder says to `ignore` it.
+    /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore).
     Ignored,
-    /// It had been processed before; no handler was called.
+    /// The message was already processed, so no handler ran.
     Duplicate,
-    /// Its handler's work is committed.
+    /// The handler succeeded, and its transaction was committed.
     Processed,
-    /// It has not had its turn: it waits for its time (`not_before`), or behind a message of its aggregate.
+    /// The message has not run yet. It is waiting for its `not_before` time, or for an earlier message with the same
+    /// ordering key.
     Waiting,
-    /// Its handler failed with this text, and was rolled back. It waits for its next attempt.
+    /// The handler failed with this error and was rolled back. The message is waiting for its next attempt.
     Failed(String),
-    /// It was given up, with this text.
+    /// The message was dead-lettered with this error.
     DeadLetter(String),
 }
 
-/// A message that a handler has published.
+/// A message that a handler published, as returned by [`TestInbox::published`](super::TestInbox::published).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
-    /// Where it goes.
+    /// The destination that the message was published to.
     pub destination: String,
-    /// The message, ready to be delivered to the next inbox.
+    /// The message. You can deliver it to another test inbox.
     pub envelope: Envelope,
 }
 
 impl Published {
-    /// Its payload.
+    /// Deserializes the payload from JSON.
     ///
     /// # Panics
     ///
-    /// If that is not the JSON of a `T`.
+    /// Panics if the payload is not valid JSON for `T`.
     #[must_use]
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.envelope.payload).unwrap_or_else(|error| {

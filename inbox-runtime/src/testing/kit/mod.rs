@@ -1,4 +1,4 @@
-//! The kit for an application's own tests. All of it reports by panicking, as tests do.
+//! The test kit for applications. It reports all failures by panicking.
 
 mod checks;
 mod inbox;

@@ -1,4 +1,4 @@
-//! One running inbox, on a thread and a runtime of its own: dropping that is all that a crash does.
+//! A running inbox with its own thread and runtime. Dropping the runtime simulates a crash.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -25,10 +25,10 @@ use crate::process::Context;
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
-/// For how long handlers may be at work without a break.
+/// How long the inbox may stay busy before the test fails.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
-/// The step of SQLite's clock, and the pause between two looks.
+/// The polling interval, which is also the resolution of SQLite's clock.
 const TICK: Duration = Duration::from_millis(1);
 
 pub(super) struct Process<Db: InboxDatabase> {
@@ -38,12 +38,12 @@ pub(super) struct Process<Db: InboxDatabase> {
     pub(super) tripwire: Arc<Tripwire>,
     pub(super) fault: Arc<StatementFault>,
     routes: Vec<Route<Db>>,
-    /// The test's own, for looking at the tables.
+    /// The test's pool, for reading the inbox's tables.
     pool: Pool<Db>,
     thread: ThreadGuard,
 }
 
-/// Ends its thread when it is dropped.
+/// Stops and joins its thread when it is dropped.
 struct ThreadGuard(CancellationToken, Option<JoinHandle<()>>);
 
 impl Drop for ThreadGuard {
@@ -68,7 +68,7 @@ impl<Db: InboxDatabase> Process<Db> {
                 Ok(inbox) => inbox,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            // The test says when it is time for what waits, and for the outbox.
+            // The test decides when waiting messages run, and when the outbox is read.
             (inbox.poller, inbox.relay) = (None, None);
             let routes = inbox
                 .receivers
@@ -95,18 +95,18 @@ impl<Db: InboxDatabase> Process<Db> {
         }
     }
 
-    /// What makes it crash, from its own thread: the task gets no further, and all others are dropped.
+    /// Returns a function that crashes the process from its own thread. It unwinds the current task and drops the rest.
     pub(super) fn crash(&self) -> impl FnOnce() + Send + use<Db> {
         let end = self.thread.0.clone();
         move || {
             end.cancel();
-            // The dead write no log.
+            // A crashed process would not log anything.
             std::mem::forget(set_default(&Dispatch::none()));
             std::panic::resume_unwind(Box::new("a crash"))
         }
     }
 
-    /// Ends it, and starts another that finds what this one had in hand.
+    /// Stops this process, and starts another that receives its unacknowledged messages.
     pub(super) async fn restart(self, setup: &Setup<'_, Db>) -> Self {
         let broker = self.broker.clone();
         drop(self);
@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> Process<Db> {
         next
     }
 
-    /// The source that is named, or else the only one with a handler for the message.
+    /// Returns the route of the named source, or else of the only source with a handler for the message.
     pub(super) fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
         let all = self.routes.iter();
         let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
@@ -144,12 +144,12 @@ impl<Db: InboxDatabase> Process<Db> {
         }
     }
 
-    /// Works off what is due, or until a crash. Returns how long until more is due.
+    /// Waits until no message is due, or until a crash. Returns the time until the next message is due.
     pub(super) async fn work(&self) -> Option<Duration> {
         let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
         while !self.thread.0.is_cancelled() {
-            // The broker first: a message leaves it only when the database has it.
+            // Check the broker first, because a message leaves it only after the database has it.
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
             let found = or_panic(self.rows(conn).unfinished().await);
             let health = self.cx.monitor.health();
@@ -176,7 +176,7 @@ impl<Db: InboxDatabase> Process<Db> {
         None
     }
 
-    /// Lets the time pass, and stops for work wherever some is due.
+    /// Advances the clock, stopping to run each message when it becomes due.
     pub(super) async fn advance(&self, mut time: Duration) {
         loop {
             let next_due = self.work().await;
@@ -189,7 +189,7 @@ impl<Db: InboxDatabase> Process<Db> {
         }
     }
 
-    /// What the tables say of a message, for each of its consumers.
+    /// Reads a message's outcome for each of its consumers from the tables.
     pub(super) async fn outcomes(&self, route: &Route<Db>, message: &Envelope) -> Vec<Outcome> {
         let mut conn = self.connection().await;
         let (mut rows, mut outcomes) = (self.rows(&mut conn), Vec::new());
@@ -228,7 +228,7 @@ impl<Db: InboxDatabase> Process<Db> {
         outcomes
     }
 
-    /// The worst of its [`outcomes`](Self::outcomes).
+    /// Returns the worst of the message's [`outcomes`](Self::outcomes).
     pub(super) async fn outcome(&self, route: &Route<Db>, message: &Envelope) -> Outcome {
         let outcomes = self.outcomes(route, message).await;
         outcomes.into_iter().max().unwrap_or(Outcome::Ignored)

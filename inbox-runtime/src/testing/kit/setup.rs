@@ -1,4 +1,4 @@
-//! What the processes of one test share: the application's configuration, and tables that end with the test.
+//! The configuration and the temporary tables that the processes of one test share.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;
@@ -13,22 +13,22 @@ use tokio::runtime::{Builder, Runtime};
 use crate::config::InboxBuilder;
 use crate::db::{InboxDatabase, TestRows};
 
-/// More than any test needs; they are opened on demand.
+/// More than any test needs. Connections are opened on demand.
 const CONNECTIONS: u32 = 1000;
 
-/// How long the tables are waited for at the end. The test may still hold a lock.
+/// The timeout for dropping the tables. The test may still hold a lock on them.
 const DROP_LIMIT: Duration = Duration::from_secs(5);
 
 type Configure<'a, Db> = dyn Fn(InboxBuilder<Db>) -> InboxBuilder<Db> + Send + Sync + 'a;
 
 pub(super) struct Setup<'a, Db: InboxDatabase> {
-    /// The test's own.
+    /// The test's pool.
     pub(super) pool: Pool<Db>,
     pub(super) configure: Box<Configure<'a, Db>>,
     pub(super) prefix: String,
-    /// Known once the application has named its schema.
+    /// Set after the first call of `configure`, which may choose a schema.
     pub(super) tables: OnceLock<Tables>,
-    /// The number of the last message that a check has asked for.
+    /// The number of the last message that a check generated.
     pub(super) numbered: AtomicI64,
 }
 
@@ -44,18 +44,17 @@ impl<'a, Db: InboxDatabase> Setup<'a, Db> {
     }
 }
 
-/// A pool that makes its sessions as `pool` does.
+/// Returns a new pool with the same options as `pool`.
 pub(super) fn pool_like<Db: InboxDatabase>(pool: &Pool<Db>) -> Pool<Db> {
     let address = || Clone::clone(&*pool.connect_options());
     let large = |options: PoolOptions<Db>| options.min_connections(0).max_connections(CONNECTIONS);
-    // All pools of `#[sqlx::test]` share twenty connections through a parent, which tests would wait for in a circle.
+    // The pools of `#[sqlx::test]` share 20 connections through a parent pool, on which tests could deadlock.
     let parent = large(PoolOptions::new()).connect_lazy_with(address());
     large(pool.options().clone())
         .parent(parent)
         .connect_lazy_with(address())
 }
 
-/// A runtime for a thread of its own.
 pub(super) fn runtime() -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.unwrap_or_else(|error| panic!("the test inbox got no runtime: {error}"))

@@ -1,4 +1,4 @@
-//! Counts the fail points that a process reaches, and acts at one of them.
+//! Records the fail points that a process reaches, and runs an action at one of them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -12,17 +12,17 @@ pub(super) struct Tripwire(Mutex<State>);
 #[derive(Default)]
 struct State {
     reached: Vec<FailPoint>,
-    /// After how many fail points it acts.
+    /// The action, and the number of fail points to skip before it.
     armed: Option<(usize, Act)>,
 }
 
 impl Tripwire {
-    /// The fail points since this was last called.
+    /// Returns the fail points that were reached since the last call.
     pub(super) fn take_points(&self) -> Vec<FailPoint> {
         std::mem::take(&mut self.lock().reached)
     }
 
-    /// Lets so many fail points pass from now, and acts at the next, on the thread of the process.
+    /// Skips `points` fail points, and runs `act` on the process's thread at the next one.
     pub(super) fn arm(&self, points: usize, act: impl FnOnce() + Send + 'static) {
         *self.lock() = State {
             reached: Vec::new(),
