@@ -1,4 +1,4 @@
-//! What this process knows to be due in the database. Whoever learns of work notes it here, and the leaser acts.
+//! Flags for work that is due in the database. Other tasks raise them, and the leaser acts on them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,26 +8,25 @@ use tokio::sync::Notify;
 pub(crate) struct Backlog {
     /// One for each lane of the queue.
     pub(crate) lanes: Vec<LaneBacklog>,
-    /// There is work for the reaper.
+    /// Raised when there is work for the reaper.
     pub(crate) has_stale: Flag,
-    /// Wakes the leaser.
     pub(crate) wake_leaser: Notify,
-    /// Wakes the poller: this process has written a message that is due later.
+    /// Wakes the poller when this process has written a message that is due later.
     pub(crate) scheduled: Notify,
 }
 
 pub(crate) struct LaneBacklog {
-    /// `None` for messages that go to whoever takes their type.
+    /// `None` for messages that are routed by their type.
     pub(crate) consumer: Option<ConsumerName>,
     /// Whether the consumer has a stored handler.
     pub(crate) is_stored: bool,
-    /// How many messages its workers take at once.
+    /// How many messages the lane's workers can handle concurrently.
     pub(crate) capacity: usize,
     pub(crate) is_due: Flag,
 }
 
 impl LaneBacklog {
-    /// The consumer as its rows name it.
+    /// Returns the consumer name as it is stored in the rows.
     pub(crate) fn name(&self) -> &str {
         self.consumer.as_ref().map_or("", ConsumerName::as_str)
     }
@@ -61,7 +60,7 @@ impl Backlog {
     }
 }
 
-/// Says that there may be work. It is taken before the work begins, so that what comes meanwhile raises it again.
+/// Signals that there may be work. It is cleared before the work begins, so that new work raises it again.
 #[derive(Default)]
 pub(crate) struct Flag(AtomicBool);
 

@@ -12,7 +12,7 @@ use crate::settings::CircuitBreaker;
 const MAX_PROBE_DELAY: Duration = Duration::from_mins(5);
 
 pub(crate) struct Breaker {
-    /// `None` if the breaker is switched off.
+    /// `None` if the breaker is disabled.
     settings: Option<CircuitBreaker>,
     /// The permanent failures since the last success. Written only while `open` is locked.
     failures: AtomicU32,
@@ -20,7 +20,7 @@ pub(crate) struct Breaker {
     created_at: Instant,
     /// Nanoseconds from `created_at` to the last success, or zero.
     last_success: AtomicU64,
-    /// Shows the state in the health.
+    /// Exposes the state to health checks.
     counters: Arc<Counters>,
 }
 

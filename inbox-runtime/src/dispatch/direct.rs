@@ -35,9 +35,9 @@ const MAX_REPEATS: u32 = 3;
 /// The number of unfinished messages whose history is kept between calls.
 const MAX_HISTORIES: usize = 4096;
 
-/// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, also while the inbox runs.
+/// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, even while the inbox runs.
 ///
-/// It is cheap to clone. Get one from [`Inbox::processor`](crate::Inbox::processor).
+/// It is cheap to clone. See [`Inbox::processor`](crate::Inbox::processor) for an example.
 pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
 
 struct Shared<Db: InboxDatabase> {
@@ -47,7 +47,7 @@ struct Shared<Db: InboxDatabase> {
     sources: Vec<Route<Db>>,
     calls: TaskTracker,
     in_flight: InFlight,
-    /// What the next call for a message must know about the failures that the database has not recorded.
+    /// The failures that the database has not recorded, kept for the message's next call.
     histories: Mutex<HashMap<Identity, History>>,
     /// Makes calls take turns on a database with one writer. Otherwise, calls that wait to write could exhaust the pool.
     single_writer: tokio::sync::Mutex<()>,
@@ -83,10 +83,19 @@ impl ProcessRequest {
         }
     }
 
-    /// States that the message may have been delivered before. Defaults to `false`.
+    /// Sets whether the message may have been delivered before. Defaults to `false`.
     ///
-    /// Deduplication does not depend on this. It makes the inbox record the start of the attempt, which costs one more
-    /// commit, so that a message that keeps crashing the process is eventually dead-lettered.
+    /// Deduplication does not depend on this. It makes the inbox record the start of the attempt, so that a message
+    /// that keeps crashing the process is eventually dead-lettered. That costs one extra commit.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Envelope, ProcessRequest};
+    /// # fn example(envelope: Envelope, receive_count: u32) {
+    /// let request = ProcessRequest::new(envelope).redelivered(receive_count > 1);
+    /// # }
+    /// ```
     pub const fn redelivered(mut self, is_redelivered: bool) -> Self {
         self.is_redelivered = is_redelivered;
         self
@@ -96,6 +105,13 @@ impl ProcessRequest {
     ///
     /// It then reaches the handlers whose `from` names that source, and its id gets that source's
     /// [scope](crate::InboxBuilder::id_scope). By default it reaches only handlers without `from`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Envelope, ProcessRequest};
+    /// let request = ProcessRequest::new(Envelope::new("250").id("order-1001")).source("orders");
+    /// ```
     pub fn source(mut self, name: impl Into<String>) -> Self {
         self.source = Some(name.into());
         self
@@ -108,13 +124,28 @@ impl From<Envelope> for ProcessRequest {
     }
 }
 
-/// The result of [`Inbox::process`](crate::Inbox::process). Acknowledge the message unless it is [`Retry`](Self::Retry).
+/// The result of [`Inbox::process`](crate::Inbox::process).
 ///
-/// If several consumers take the message, the result is the last variant in this list that applies to any of them.
+/// Acknowledge the message unless the result is [`Retry`](Self::Retry). If several consumers handle the message, the
+/// result is the last variant in this list that applies to any of them.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::Outcome;
+/// # fn ack() {}
+/// # fn nack(_: std::time::Duration) {}
+/// # fn example(outcome: Outcome) {
+/// match outcome {
+///     Outcome::Retry(delay) => nack(delay),
+///     _ => ack(),
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[must_use = "a message whose outcome is `Retry` must be delivered again"]
 pub enum Outcome {
-    /// No handler takes the message, and its type is [ignored](crate::InboxBuilder::ignore). Nothing was written.
+    /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore). Nothing was written.
     Ignored,
     /// The message was processed before. Its handler did not run.
     Duplicate,
@@ -126,11 +157,13 @@ pub enum Outcome {
     Retry(Duration),
 }
 
-/// A mistake in a call of [`Inbox::process`](crate::Inbox::process). No handler has run, and nothing was written.
+/// The error returned by [`Inbox::process`](crate::Inbox::process) if a request does not fit the configuration.
+///
+/// No handler has run, and nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProcessError {
-    /// A handler with `mode = "stored"` takes the message.
+    /// The message matches a handler with `mode = "stored"`.
     #[error(
         "the handler `{handler}` has `mode = \"stored\"`, so `process` cannot run it; deliver its messages through a \
          source, or remove that option"
@@ -149,7 +182,7 @@ pub enum ProcessError {
     },
     /// The request names no source, but its handler also listens to a source that scopes its ids.
     ///
-    /// A copy from that source would have another id, and would be processed a second time.
+    /// A copy from that source would have a different id, and would be processed a second time.
     #[error(
         "the handler `{handler}` listens to the source `{name}`, which scopes its ids; say where the message comes \
          from with `ProcessRequest::new(envelope).source(..)`"
@@ -180,6 +213,10 @@ impl<Db: InboxDatabase> Processor<Db> {
     /// # Errors
     ///
     /// Returns a [`ProcessError`] if the request does not fit the inbox's configuration.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. If the future is dropped, the work continues in a separate task.
     pub async fn process(
         &self,
         request: impl Into<ProcessRequest>,
@@ -194,7 +231,7 @@ impl<Db: InboxDatabase> Processor<Db> {
     ) -> BoxFuture<'static, Result<Outcome, ProcessError>> {
         let shared = Arc::clone(&self.0);
         let call = async move { shared.process(&request).await };
-        // A task of its own, so that dropping the caller's future cannot interrupt BEGIN or COMMIT.
+        // Spawned, so that dropping the caller's future cannot interrupt BEGIN or COMMIT.
         let task = self
             .0
             .calls

@@ -24,7 +24,7 @@ pub(crate) struct Dispatcher<Db: InboxDatabase> {
     pub(crate) queue: Arc<Queue<Job<Db>>>,
     pub(super) in_flight: Arc<InFlight<Identity, Job<Db>>>,
     pub(crate) delayed: Delayed<Job<Db>>,
-    /// Leads to the task that stores messages. The prefetch of their sources bounds it.
+    /// Sends jobs to the task that stores messages. It is bounded by the prefetch of their sources.
     to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
     /// The consumers that an operator has paused, as of the last poll.

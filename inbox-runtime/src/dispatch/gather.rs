@@ -13,7 +13,7 @@ use super::route::Subscriber;
 use crate::db::InboxDatabase;
 use crate::process::{Invalid, Permit};
 
-/// What a worker does next.
+/// A worker's next unit of work.
 pub(super) enum Work<Db: InboxDatabase> {
     Group(JobGroup<Db>),
     Invalid(Taken<Job<Db>>, Invalid),

@@ -35,7 +35,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) park_until: Option<Instant>,
 }
 
-/// What to do with a message that no handler takes.
+/// The action for a message that matches no handler.
 #[derive(Clone)]
 pub(crate) enum Unrouted {
     /// Acknowledge it without writing anything.
@@ -146,7 +146,7 @@ impl<Db: InboxDatabase> Job<Db> {
         self.group_limit.is_none()
     }
 
-    /// Returns `true` if an earlier pass has left something to write, which only this process knows.
+    /// Returns `true` if an earlier pass left state that is not in the database yet.
     pub(super) const fn has_pending_writes(&self) -> bool {
         self.park_until.is_some() || self.history.has_unwritten_state()
     }

@@ -17,7 +17,7 @@ impl Prefetch {
         Self { slots, size }
     }
 
-    /// Waits for a free slot. Never `None`, as nobody closes the semaphore.
+    /// Waits for a free slot. Never returns `None`, because the semaphore is never closed.
     pub(crate) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.slots).acquire_owned().await.ok()
     }

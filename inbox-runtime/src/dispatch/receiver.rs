@@ -1,4 +1,4 @@
-//! Receives from one source of a broker, and opens it again whenever it is lost or resumed.
+//! Receives from one source, and reopens it when it is lost or resumed.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
     pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
-        // Only a delivery resets it: a source that opens and is lost at once keeps its back-off.
+        // Only a delivery resets this, so a source that is lost right after opening keeps backing off.
         let mut tries = 0_u32;
         while let Some(opened) = dispatcher.cx.unless_stopped(self.open(&dispatcher)).await {
             tries = tries.saturating_add(1);
@@ -54,12 +54,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 error = &error as &dyn std::error::Error,
                 "{what}"
             );
-            // Also after deliveries: a source whose acks are refused delivers and is lost, again and again.
+            // Back off even after deliveries, because a source whose acks fail would deliver and disconnect in a loop.
             dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
     }
 
-    /// Opens the source, unless its broker is now set up so that messages would be lost or processed twice.
+    /// Opens the source, unless the broker's current settings could lose messages or process them twice.
     async fn open(
         &mut self,
         dispatcher: &Dispatcher<Db>,
@@ -87,7 +87,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
     }
 
-    /// Queues what the assignment delivers until it is lost, paused or shut down.
+    /// Queues the assignment's deliveries until it is lost, paused or shut down.
     async fn receive(
         &self,
         dispatcher: &Dispatcher<Db>,
@@ -95,12 +95,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         route: Arc<Route<Db>>,
         tries: &mut u32,
     ) -> Result<(), SourceError> {
-        // Of this assignment alone: what an earlier one left behind is void, and may linger.
+        // Each assignment has its own prefetch, because revoked deliveries of an earlier one may linger.
         let prefetch = Prefetch::new(dispatcher.prefetch);
         self.tracker.meters.follow(&prefetch.slots);
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
         loop {
-            // The source is asked even while every slot is taken: that is how its loss is noticed.
+            // Poll the source even while every slot is taken, to notice a lost connection.
             let next = tokio::select! {
                 biased;
                 () = dispatcher.cx.stop.cancelled() => break,
@@ -110,7 +110,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
             self.tracker.meters.consumed.increment(1);
-            // Here, because the only worker may be the one that has the copy.
+            // Checked here, because the only worker may be busy with the copy.
             if route.capabilities.peer == Peer::Client
                 && routing::is_in_flight(dispatcher, &route, &delivery.envelope)
             {
@@ -132,7 +132,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         if stopped.is_err() {
             tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
         }
-        // Dropping the assignment closes the channel that settles its deliveries, so only a resume does not wait for them.
+        // Dropping the assignment closes its channel, so wait for its deliveries unless the source is resumed.
         let resumed = dispatcher.wait_for_pause_state(&route, false);
         tokio::select! {
             () = prefetch.all_settled() => {}

@@ -1,4 +1,4 @@
-//! Makes jobs of a delivery: one for each consumer that takes it.
+//! Splits a delivery into jobs, one for each consumer that handles it.
 
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
@@ -17,7 +17,7 @@ use crate::db::InboxDatabase;
 use crate::process::{LeasedRow, handler_of_row};
 use crate::wording::list;
 
-/// What each job of a delivery is for. There is at least one.
+/// The subscriber of each of a delivery's jobs. There is at least one.
 type Parts<Db> = SmallVec<[Result<Arc<Subscriber<Db>>, Unrouted>; 2]>;
 
 pub(crate) fn enqueue<Db: InboxDatabase>(
@@ -42,7 +42,7 @@ pub(crate) fn enqueue<Db: InboxDatabase>(
         jobs: parts.len(),
         acked_jobs: 0.into(),
     });
-    // The last job gets the original: only jobs may hold the receipt, for the last holder settles it.
+    // The last job gets the original. Only jobs may hold the receipt, because its last holder settles it.
     let copies = repeat_n((delivery.envelope, receipt), parts.len());
     for ((envelope, receipt), subscriber) in copies.zip(parts) {
         dispatcher.submit(Job::new(envelope, Arc::clone(route), receipt, subscriber));
@@ -126,7 +126,7 @@ pub(super) fn without_handler<Db: InboxDatabase>(
                 types_taken(route, consumer)
             )
         }
-        // Somebody wants it processed, so it must not vanish in a process that ignores it.
+        // The message was stored or replayed to be processed, so a process that ignores its type must not drop it.
         Some(_) if row.is_some_and(|row| !row.is_unidentified) => {
             "messages of its type are ignored".to_owned()
         }

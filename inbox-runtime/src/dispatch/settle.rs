@@ -36,7 +36,7 @@ const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 /// How often a held job checks whether its breaker has closed, or its consumer was resumed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay before a job runs again whose commit may have been lost.
+/// The delay before a job whose commit may have been lost runs again.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
 /// A connection, and the jobs that have finished on it but are not durable yet.
@@ -109,7 +109,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         self.conn.release().await;
     }
 
-    /// Makes jobs run again that were waiting for the flush of a lost session. If their commits survived, they are duplicates.
+    /// Reruns the jobs that waited for a lost session's flush. If their commits survived, they are duplicates.
     fn reopen_lost(&mut self) {
         if !self.conn.take_lost_commits() || self.unacked.is_empty() {
             return;
@@ -198,7 +198,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         job.record(Some(id), outcome);
     }
 
-    /// Dead-letters, refuses or parks a message that cannot be given to a handler, and settles it.
+    /// Dead-letters, rejects or parks a message that cannot be given to a handler, and settles it.
     pub(crate) async fn settle_invalid(&mut self, mut job: Taken<Job<Db>>, invalid: Invalid) {
         let mut outcome = self.finish_invalid(&mut job, &invalid).await;
         job.inform_breaker(outcome);
@@ -214,7 +214,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let peer = job.receipt.peer;
         match invalid {
             Invalid::NoId(problem) if peer != Peer::Broker => {
-                // A client reads its reply, but possibly nobody reads what a webhook sender is told.
+                // A client reads its reply, but a webhook sender may not, so log the problem.
                 if peer == Peer::Sender {
                     tracing::warn!(source = job.route.source, %problem, "a message was refused");
                 }

@@ -1,4 +1,4 @@
-//! What the inbox demands of a broker's settings, so that no message is lost or processed twice.
+//! Checks a broker's settings, so that no message is lost or processed twice.
 
 use std::time::Duration;
 
@@ -7,19 +7,18 @@ use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::wording::{in_words, place};
 
-/// How much longer than the longest redelivery a claim is remembered: for clocks that differ, and for a message that
-/// is on its way.
+/// How much longer than the redelivery window a claim is kept, to allow for clock skew and messages in transit.
 const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
 
-/// Checked when the inbox is built and whenever the source opens: a broker may come late, and its settings may change.
+/// These checks run in `build()` and whenever the source opens, because a broker may start late or be reconfigured.
 #[derive(Debug, Clone)]
 pub(crate) struct SourceChecks {
     pub(crate) source: String,
     pub(crate) limits: ConsumerLimits,
-    /// The handlers that listen to it.
+    /// The inline handlers that listen to the source.
     pub(crate) handlers: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
-    /// How long a message of it can come again, as the builder was told.
+    /// The window that was declared in the builder.
     pub(crate) redelivery_window: Option<Duration>,
     /// The largest payload that the database stores, once that is known.
     pub(crate) payload_limit: Option<PayloadLimit>,
@@ -46,7 +45,6 @@ impl SourceChecks {
         self.warned.clone_from(&info.warnings);
     }
 
-    /// What is wrong with a source that is as its broker says.
     pub(crate) fn problems(&self, info: &BrokerInfo) -> Vec<String> {
         let of_broker = info.problems.iter();
         let mut problems: Vec<_> = of_broker
@@ -58,7 +56,7 @@ impl SourceChecks {
         problems
     }
 
-    /// A handler must be able to end before the broker delivers its message once more.
+    /// A handler must be able to finish before the broker redelivers its message.
     fn check_ack_deadline(&self, capabilities: &Capabilities) -> Vec<String> {
         let Some(window) = capabilities.settle_window else {
             return Vec::new();
@@ -81,7 +79,6 @@ impl SourceChecks {
     /// Claims must outlive the last redelivery of their message.
     fn check_retention(&self, capabilities: &Capabilities) -> Option<String> {
         let (stated, known) = (self.redelivery_window, capabilities.redelivery_window);
-        // Without a window nothing is known that could contradict.
         let window = stated.max(known).filter(|window| !window.is_zero())?;
         let needed = window.saturating_add(RETENTION_MARGIN);
         let is_possible = (MIN_RETENTION..=MAX_RETENTION).contains(&self.retention);
@@ -112,7 +109,7 @@ impl SourceChecks {
         ))
     }
 
-    /// What the database cannot store can be neither parked nor kept.
+    /// A message that the database cannot store can be neither parked nor dead-lettered.
     fn check_payload_limit(&self, capabilities: &Capabilities) -> Option<String> {
         let payload_limit = self.payload_limit.as_ref()?;
         let bytes = capabilities.max_payload?;
@@ -126,7 +123,7 @@ impl SourceChecks {
     }
 }
 
-/// What the broker calls it, to be put behind the value.
+/// Formats the name of a broker's setting, to follow its value.
 fn setting(name: Option<&str>) -> String {
     name.map(|name| format!(" (`{name}`)")).unwrap_or_default()
 }

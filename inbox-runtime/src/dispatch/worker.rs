@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
             return Some(job);
         }
         settler.flush().await;
-        // One future throughout, so that the worker keeps its place among those that wait.
+        // Reuse one future, so that the worker keeps its place among the waiters.
         let mut taking = pin!(cx.unless_stopped(queue.take(self.number)));
         if let Ok(job) = tokio::time::timeout(CLEAN_UP_AFTER, &mut taking).await {
             return job;

@@ -76,7 +76,7 @@ impl ConsumerRecords {
         let mut rows = read_rows(cx).await?;
         match self.write(cx, &mut rows).await {
             Ok(()) => self.is_written = true,
-            // On SQLite, any long transaction of another process does this, and must not keep this one from starting.
+            // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
                 tracing::warn!("the consumer records are locked, and will be written later");
             }
@@ -132,7 +132,7 @@ impl ConsumerRecords {
         }
     }
 
-    /// Updates the table unless `rows` show that it is up to date. Replaces `rows` with those that it found under its locks.
+    /// Updates the table unless `rows` are already up to date. Replaces `rows` with the rows that it read under lock.
     async fn write<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,

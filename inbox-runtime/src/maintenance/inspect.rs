@@ -1,4 +1,4 @@
-//! What a database is asked before an inbox may start on it.
+//! Inspects the database before an inbox starts.
 
 use inbox_core::Tables;
 use sqlx::Pool;
@@ -7,7 +7,7 @@ use crate::connection::ConnectionGuard;
 use crate::db::{Finding, InboxDatabase, InspectOptions, Inspection};
 use crate::observe::Clock;
 
-/// Looks at tables, settings and the clock.
+/// Checks the tables and the server's settings, and reads its clock.
 pub(crate) async fn inspect<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,

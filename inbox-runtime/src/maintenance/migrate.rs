@@ -6,23 +6,50 @@ use sqlx::Pool;
 
 use crate::db::{InboxDatabase, MigrationError, migrations};
 
-/// Creates or upgrades the inbox tables under their default names.
+/// Creates or upgrades the inbox's tables under their default names.
 ///
-/// Safe to run from several processes at once, and beside the application's own migrations: it keeps a ledger
-/// of its own.
+/// Several processes can call this concurrently. The inbox tracks its migrations in a separate table, so they do not
+/// interfere with your own sqlx migrations. To migrate during startup instead, use
+/// [`InboxBuilder::migrate_on_start`](crate::InboxBuilder::migrate_on_start).
 ///
 /// # Errors
 ///
-/// [`MigrationError`] says what could not be done.
+/// Returns a [`MigrationError`] if the database is unavailable or a migration fails.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe. If the future is dropped, its connection is closed, and the next call completes the
+/// migration.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::MigrationError> {
+/// inbox_runtime::migrate(&pool).await?;
+/// # Ok(()) }
+/// ```
 pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), MigrationError> {
     migrate_tables(pool, &Tables::default()).await
 }
 
-/// Creates or upgrades the inbox tables under names of your own.
+/// Creates or upgrades the inbox's tables under custom names. Otherwise, it works like [`migrate`].
+///
+/// Pass the same [`Tables`] to [`InboxBuilder::tables`](crate::InboxBuilder::tables).
 ///
 /// # Errors
 ///
-/// [`MigrationError`] says what could not be done.
+/// Returns a [`MigrationError`] if a name is invalid, the database is unavailable, or a migration fails.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::MigrationError> {
+/// let tables = inbox_runtime::Tables::default().schema("messaging");
+/// inbox_runtime::migrate_tables(&pool, &tables).await?;
+/// # Ok(()) }
+/// ```
 pub async fn migrate_tables<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
@@ -61,10 +88,10 @@ pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
     tables: &'a Tables,
 ) -> BoxFuture<'a, Result<(), MigrationError>> {
     Box::pin(async move {
-        // Names first: no statement is sent with a name that was not checked.
+        // The names are interpolated into SQL, so validate them first.
         tables.check()?;
         let mut conn = pool.acquire().await?;
-        // The migrator's lock belongs to the session; an error or a dropped future would leave it to the pool.
+        // The migrator's lock belongs to the session, and must not return to the pool after an error or a cancellation.
         conn.close_on_drop();
         Db::migrate(&mut conn, tables).await
     })

@@ -1,4 +1,4 @@
-//! The task that removes what is older than the retention.
+//! The task that deletes expired rows.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,16 +13,16 @@ use crate::db::{InboxDatabase, PurgeBatch, PurgePosition, PurgeTarget, Purged};
 use crate::process::Context;
 use crate::settings::PurgePolicy;
 
-/// How long a batch may take before its connection is closed; its statements end earlier.
+/// How long a batch may take before its connection is closed. Its statements time out earlier.
 pub(crate) const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
 /// How long opening a new connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a run steps back where the pool has no connection to spare.
+/// How many times a run yields to other work when the pool is exhausted.
 const MAX_YIELDS: u32 = 5;
 
-/// The way through one kind of rows, batch by batch.
+/// The progress of a purge through one kind of row.
 pub(crate) struct Sweep {
     rows: PurgeTarget,
     limit: u32,
@@ -35,7 +35,7 @@ pub(crate) struct Sweep {
 pub(crate) enum Swept {
     Partly,
     Wholly,
-    /// Another process is at it.
+    /// Another process is purging.
     Elsewhere,
 }
 
@@ -76,7 +76,7 @@ impl Sweep {
         self.removed += removed;
         self.batches += 1;
         self.from = next;
-        // Not by what was removed: rows that are still needed lie between those that are not.
+        // `removed` cannot tell, because expired rows are interleaved with rows that are still needed.
         if examined >= self.limit.into() {
             return Swept::Partly;
         }
@@ -93,7 +93,6 @@ impl Sweep {
     }
 }
 
-/// The task: one for each inbox, from start to shutdown.
 pub(crate) struct Purge<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
     pub(crate) policy: PurgePolicy,
@@ -101,17 +100,16 @@ pub(crate) struct Purge<Db: InboxDatabase> {
     pub(crate) retentions: Retentions,
 }
 
-/// Why a run ended before it was through.
+/// The reason why a run ended early.
 enum Ended {
-    /// The runtime stops.
     Stopping,
-    /// The pool has no connection to spare, or a lock could not be had: others have more important things to do.
+    /// The pool is exhausted or a lock is held, so the purge yields.
     Busy,
     Failed(sqlx::Error),
 }
 
 impl<Db: InboxDatabase> Purge<Db> {
-    /// Runs until the runtime stops. A transaction that has begun comes to its end, or its connection is closed.
+    /// Runs until shutdown. An open transaction either finishes or has its connection closed.
     pub(crate) async fn run(self) {
         let mut wait = self.policy.first_wait();
         let mut tries = 0;
@@ -143,7 +141,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         }
     }
 
-    /// One run, after so many `tries` that came to nothing: batches until one of each kind has found nothing more.
+    /// Deletes all expired rows in batches. `tries` is the number of unsuccessful runs before this one.
     async fn purge(&self, tries: u32) -> Result<(), Ended> {
         for (&rows, &age) in &self.retentions.0 {
             let mut sweep = Sweep::new(rows, self.policy);
@@ -183,8 +181,8 @@ impl<Db: InboxDatabase> Purge<Db> {
         })
     }
 
-    /// A connection of the pool, if it has one to spare: nobody who has a message in hands waits behind this. Where it
-    /// never has one, the purge takes its turn after a while, or the tables would grow for ever.
+    /// Acquires a connection only if one is free, so that no message waits for the purge. After [`MAX_YIELDS`] tries it
+    /// queues for one anyway, or the tables would grow forever.
     async fn connection(&self, tries: u32) -> Result<PoolConnection<Db>, Ended> {
         let pool = &self.cx.pool;
         let is_spent = pool.num_idle() == 0 && pool.size() as usize >= Db::pool_size(pool);

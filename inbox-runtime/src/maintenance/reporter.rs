@@ -1,6 +1,6 @@
-//! The task that tells operators of this process, and measures the tables when it is its turn.
+//! The task that reports this process's status to operators, and takes turns at measuring the tables.
 //!
-//! No message depends on it. If it fails or is dropped, figures are missing.
+//! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use crate::db::{InboxDatabase, Report as _, ReportRows, StatisticsRows};
 use crate::observe::{Condition, Counts, record_table_stats};
 use crate::process::{Context, Registered};
 
-/// How long a minute's figures are kept.
+/// How long each minute's report is kept.
 const HISTORY: Duration = Duration::from_mins(62);
 
-/// So many reports apart the tables are measured, unless that would take more than a hundredth of the time.
+/// The number of reports between table measurements. It is stretched so that measuring takes at most 1% of the time.
 const REPORTS_PER_MEASUREMENT: u32 = 6;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When a measurement that never ended is tried again.
+/// How long an unfinished measurement keeps other processes from starting one.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How long a shutdown waits for the last report.
@@ -34,7 +34,7 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     handlers: Vec<Arc<Registered<Db>>>,
-    /// As it was last written, with the counts of that time.
+    /// The last report that was written. `counts` holds the totals at that time.
     report: ProcessReport,
     counts: BTreeMap<String, Counts>,
     reported_at: Instant,
@@ -72,7 +72,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             }
         };
         handlers_ended.run_until_cancelled(reporting).await;
-        // Nobody misses a process that they have never seen.
+        // A process that never reported does not need to report its shutdown.
         if self.report.next_in.is_some() {
             let _ = tokio::time::timeout(FINAL_REPORT_TIMEOUT, self.write_counts(None)).await;
         }
@@ -141,7 +141,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Every process shows the latest statistics, so that no gauge goes stale when another one takes the turn.
+    /// Every process exports the latest statistics, so that its gauges stay current when another process measures.
     async fn update_table_stats(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
@@ -193,7 +193,7 @@ pub(crate) async fn measure<Db: InboxDatabase>(
     })
 }
 
-/// Of an outage others tell.
+/// Outages are logged at debug level, because other tasks already report them.
 fn log<Db: InboxDatabase>(error: &sqlx::Error) {
     let (class, error) = (Db::classify(error), error as &dyn std::error::Error);
     match class {
@@ -207,7 +207,8 @@ fn log<Db: InboxDatabase>(error: &sqlx::Error) {
     }
 }
 
-/// `host:1234/a1f0`. The end tells inboxes of one process apart, and containers that start again under the same id.
+/// Returns a name such as `host:1234/a1f0`. The random suffix distinguishes inboxes in one process, and containers that
+/// restart with the same process id.
 fn process_name() -> String {
     let named = ["HOSTNAME", "COMPUTERNAME"]
         .iter()

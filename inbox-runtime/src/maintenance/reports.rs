@@ -11,22 +11,22 @@ use crate::db::{
 use crate::observe::Counts;
 use crate::settings::Subscription;
 
-/// One process in one minute.
+/// One process's report for one minute.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessReport {
     pub(crate) process: String,
-    /// Since 1970, by the database's clock.
+    /// Minutes since the Unix epoch, by the database's clock.
     pub(crate) minute: u64,
-    /// When its next report comes; `None` if it has stopped.
+    /// The time until the next report, or `None` if the process has stopped.
     pub(crate) next_in: Option<Duration>,
-    /// Whether each is up.
+    /// Whether each source is up.
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
     pub(crate) alerts: Vec<String>,
-    /// What happened in this minute. Messages that no handler takes have an empty name.
+    /// The counts for this minute. Messages without a handler are listed under an empty name.
     pub(crate) consumers: BTreeMap<String, MessageCounts>,
-    /// How many each consumer has processed in a second, since the report before.
+    /// Each consumer's processed messages per second since the previous report.
     pub(crate) rates: BTreeMap<String, f64>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
@@ -36,7 +36,7 @@ impl Report for ProcessReport {
     const KIND: &'static str = "process";
 }
 
-/// What happened to a consumer's messages in a period of time.
+/// The outcomes of a consumer's messages over a period of time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -69,12 +69,12 @@ impl MessageCounts {
     }
 }
 
-/// How long each kind of row is kept, of those that somebody knows about.
+/// The retention of each kind of row for which one is configured.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, Duration>")]
 pub(crate) struct Retentions(pub(crate) BTreeMap<PurgeTarget, Duration>);
 
-/// A kind that only a later version knows must not hide the others.
+/// Skips kinds that were added by a later version, instead of failing.
 impl From<BTreeMap<String, Duration>> for Retentions {
     fn from(all: BTreeMap<String, Duration>) -> Self {
         let known =
@@ -84,7 +84,7 @@ impl From<BTreeMap<String, Duration>> for Retentions {
 }
 
 impl Retentions {
-    /// Returns the longest retention of each kind, because a shorter one would let some consumer's redeliveries run twice.
+    /// Returns the longest retention of each kind, because a shorter one could let a redelivery run twice.
     pub(crate) fn longest(all: impl IntoIterator<Item = RecordedRetention>) -> Self {
         let mut longest = BTreeMap::<_, Duration>::new();
         for retention in all {
@@ -117,7 +117,7 @@ impl Retentions {
         self.0.get(&table.expiring?).copied()
     }
 
-    /// For how long the table's oldest row has been due for the purge.
+    /// Returns how long ago the table's oldest row expired.
     pub(crate) fn purge_lag(&self, table: &TableSize) -> Option<Duration> {
         Some(
             table

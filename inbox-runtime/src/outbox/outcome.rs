@@ -26,7 +26,7 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
         let holds_key = policy.on_dead_letter == OnDeadLetter::Stop;
         return PublishOutcome::Dead { failure, holds_key };
     }
-    // Without jitter, so that what has failed together is recorded and sent again together.
+    // No jitter, so that messages that failed together are recorded and resent together.
     let after = backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1));
     PublishOutcome::Retry {
         failure,
@@ -35,7 +35,7 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     }
 }
 
-/// Counts and logs.
+/// Counts and logs the outcomes of a round.
 pub(super) fn report<Db: InboxDatabase>(
     cx: &Context<Db>,
     watch: &RelayTracker,
@@ -77,7 +77,7 @@ pub(super) fn report<Db: InboxDatabase>(
     }
 }
 
-/// The error, if it says that the broker was not reached.
+/// Returns the error if it means that the broker was unreachable.
 pub(super) fn outage(result: &Result<(), PublishError>) -> Option<&PublishError> {
     let error = result.as_ref().err();
     error.filter(|error| matches!(error, PublishError::Failed { .. }))

@@ -1,4 +1,4 @@
-//! One round: lock, take, send, record.
+//! One round of the relay: lock the outbox, read messages, send them, and record the outcomes.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,8 @@ use crate::backoff;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::db::{InboxDatabase, OutboxMessage, PublishOutcome, Round, RoundBegin, Session};
 
-/// The longest pause after a round that has found no broker. It may be only one destination that is down.
+/// The maximum pause after a round that could not reach the broker. It is short because only one destination may be
+/// down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
 impl<Db: InboxDatabase> Task<'_, Db> {
@@ -27,7 +28,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         };
         let locking = Self::lock(&mut session, &self.begin);
         match limited(STATEMENT_LIMIT, "locking the outbox", locking).await {
-            // Another relay is at work, and may not have seen the latest messages.
+            // Another relay holds the lock, and may not have seen the latest messages.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
                 limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
                 self.keep(session);
@@ -35,7 +36,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
             locked => locked?,
         }
-        // They have a round of their own, so that the next does not take their messages again.
+        // Late results get their own round, so that the next round does not read their messages again.
         let tried = self.relay.sender.take_late_results();
         if !tried.is_empty() {
             let (round, postponed) = (Round::default(), Vec::new());
@@ -57,7 +58,8 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         Ok(self.pause_after(&round, &sent))
     }
 
-    /// In a backlog that flows, the rows are marked meanwhile. Elsewhere that would gain little, or be taken back.
+    /// While a backlog drains without errors, marks the rows during the send. Otherwise, that would gain little or be
+    /// undone.
     async fn send(
         &mut self,
         session: &mut Session<Db>,
@@ -87,7 +89,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
     ) -> Duration {
         let has_sent = tried.iter().any(|(_, result)| result.is_ok());
         let mut unreached = tried.iter().filter(|(_, result)| outage(result).is_some());
-        // A few retries are no load. And new messages pass only once, with others behind them that may have a way.
+        // A few retries cause little load. New messages are read only once, and those behind them may be deliverable.
         let is_out = match round.is_full {
             true => !round.has_more_new && (unreached.next().is_some() || !postponed.is_empty()),
             false => unreached.any(|(message, _)| message.is_new),
@@ -109,7 +111,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         self.idle_at = Instant::now() + RELEASE_AFTER;
     }
 
-    /// Where the database has one writer, a round cannot keep its lock: handlers would wait for the broker.
+    /// On a database with one writer, holding the lock would make handlers wait for the broker.
     const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
 
     async fn lock(session: &mut Session<Db>, begin: &RoundBegin) -> sqlx::Result<()> {
@@ -119,7 +121,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         Ok(())
     }
 
-    /// Ends a round. Returns whether rows have become due by it.
+    /// Records a round's outcomes. Returns `true` if that made more rows due.
     async fn end(
         &mut self,
         mut session: Session<Db>,

@@ -3,22 +3,22 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Timers count in milliseconds, so this is until their next tick.
+/// Timers have millisecond resolution, so this waits until their next tick.
 const MIN_WAIT: Duration = Duration::from_micros(250);
 
 const QUIET: Duration = Duration::from_millis(10);
 
 const LINGER_PER_MESSAGE: Duration = Duration::from_millis(2);
 
-/// What a busy relay adds to the way of a message, at most.
+/// The maximum latency that a busy relay adds to a message.
 const MAX_LINGER: Duration = Duration::from_millis(50);
 
 pub(super) struct Schedule {
     poll_interval: Duration,
     poll_at: Instant,
-    /// When a transaction of the application last wrote to the outbox.
+    /// When an application transaction last wrote to the outbox.
     written_at: Option<Instant>,
-    /// When rows are due that this relay has put off.
+    /// The due times of the rows that this relay has postponed.
     due: BTreeSet<Instant>,
 }
 
@@ -46,10 +46,10 @@ impl Schedule {
         self.poll_at = self.poll_at.min(moment);
     }
 
-    /// Nobody tells us when that transaction commits. So the looks come soon, and then ever less often.
+    /// Notes an application's write. Its commit time is unknown, so polls start soon and then back off.
     ///
-    /// Returns whether to begin a round at once: most transactions publish last, and have committed by the time it reads.
-    /// Only after a quiet time, or one long transaction would cause a round for each of its messages.
+    /// Returns `true` if a round should start immediately, because most transactions commit right after they publish.
+    /// That happens only after a quiet period, or a long transaction would cause a round for each of its messages.
     pub(super) fn note_write(&mut self, now: Instant) -> bool {
         self.poll_by(now + MIN_WAIT);
         let before = self.written_at.replace(now);
@@ -63,8 +63,8 @@ impl Schedule {
     }
 }
 
-/// The pause after a round that has emptied the outbox: none after one message, longer the more came together. A round
-/// costs about as much as twenty messages in it, which handlers would pay for under load.
+/// Returns the pause after a round that emptied the outbox, which grows with the number of messages. A round's overhead
+/// equals about 20 messages, so larger rounds leave more of the database to handlers.
 pub(super) fn linger(messages: usize) -> Duration {
     let others = u32::try_from(messages.saturating_sub(1)).unwrap_or(u32::MAX);
     LINGER_PER_MESSAGE.saturating_mul(others).min(MAX_LINGER)

@@ -1,7 +1,7 @@
-//! Sends the messages of a round, each after the one before it in its key was confirmed.
+//! Sends the messages of a round. Each is sent only after the previous one with its key was confirmed.
 //!
-//! A round waits a second for a destination. Then the call goes on by itself and its messages are postponed, so that a
-//! destination that does not answer holds up no other. A later round records the answer.
+//! A round waits one second for a destination. After that, the call continues in the background and its messages are
+//! postponed, so that an unresponsive destination does not block others. A later round records the late result.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -16,33 +16,32 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::db::OutboxMessage;
 
-/// How long a round waits for a wave, which is the first message of each line, and for how long it begins new ones.
+/// How long a round waits for a wave (the first message of each queue), and how long it keeps starting new waves.
 const WAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a call may take. Publishers give up sooner by themselves, and say why.
+/// A last-resort timeout. Publishers normally time out sooner, with a better error.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// With so many late calls it is the broker that does not answer, and nothing more is sent.
+/// With this many late calls, the whole broker is considered unresponsive and nothing more is sent.
 const MAX_LATE_CALLS: usize = 64;
 
-/// For how long other relays leave a message to its late call. After a crash that is how long it waits.
+/// How long other relays skip a message with a late call. This is also its delay after a crash.
 const LATE_CALL_LEASE: Duration = Duration::from_secs(10);
 
-/// A message, and what the publisher answered.
+/// A message and the publisher's result.
 pub(super) type Attempt = (OutboxMessage, Result<(), PublishError>);
 
-/// What became of the messages of a round.
 #[derive(Default)]
 pub(super) struct SendReport {
     pub(super) tried: Vec<Attempt>,
-    /// Rows without an answer, and when to look at them again.
+    /// Rows without a result, and the delay before they are read again.
     pub(super) postponed: Vec<(i64, Duration)>,
 }
 
-/// If it is dropped, its calls are, and their messages are sent again.
+/// Dropping it aborts its calls, and their messages are sent again.
 pub(super) struct Sender {
     publisher: Arc<dyn Publisher>,
-    /// One for each destination at most.
+    /// At most one for each destination.
     late: Vec<Call>,
     late_results: Vec<Attempt>,
 }
@@ -62,7 +61,7 @@ impl Sender {
         }
     }
 
-    /// Leaves out what is behind a message that has failed or is postponed.
+    /// Skips messages that are behind a failed or postponed one.
     pub(super) async fn send(&mut self, messages: Vec<OutboxMessage>) -> SendReport {
         let (began, mut queues, mut sent) =
             (Instant::now(), queues(messages), SendReport::default());
@@ -87,14 +86,14 @@ impl Sender {
                 sent.tried.push((message, result));
             }
         }
-        // What it had no time for lines up, so that a slow key is out of the way of new messages.
+        // Postpone the remaining queues, so that a slow key does not delay new messages.
         let next = queues.iter().filter_map(VecDeque::front);
         sent.postponed
             .extend(next.map(|message| (message.row, Duration::ZERO)));
         sent
     }
 
-    /// Calls all destinations at once.
+    /// Calls all destinations concurrently.
     async fn send_wave(
         &mut self,
         wave: HashMap<String, Vec<OutboxMessage>>,
@@ -126,12 +125,12 @@ impl Sender {
             || self.late.iter().any(|call| call.destination == destination)
     }
 
-    /// Whether no answer is still to come, or to be taken.
+    /// Returns `true` if no late result is pending or unread.
     pub(super) const fn is_idle(&self) -> bool {
         self.late.is_empty() && self.late_results.is_empty()
     }
 
-    /// Waits until there are [late answers](Self::take_late_results). May be dropped.
+    /// Waits until there are [late results](Self::take_late_results). Cancel safe.
     pub(super) async fn wait_for_late_results(&mut self) {
         if self.is_idle() {
             std::future::pending().await
@@ -153,7 +152,7 @@ impl Sender {
     }
 }
 
-/// A line for each key, and one for each message without.
+/// Returns a queue for each key, and one for each message without a key.
 fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     let (mut queues, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
@@ -167,7 +166,7 @@ fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     queues
 }
 
-/// Has an answer for every message, whatever the publisher does.
+/// Returns a result for every message, even if the publisher panics or hangs.
 async fn call(
     publisher: Arc<dyn Publisher>,
     destination: String,
@@ -202,7 +201,7 @@ async fn call(
     }))
 }
 
-/// Only a message that is alone is blamed: Kafka refuses a whole batch for one record.
+/// Resends invalid messages one by one, because Kafka rejects a whole batch for one bad record.
 async fn publish(
     publisher: &dyn Publisher,
     destination: &str,

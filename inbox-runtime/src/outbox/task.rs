@@ -1,6 +1,6 @@
-//! When a relay works. Every process may have one; they take turns under a lock, a round each.
+//! The relay's main loop. The relays of several processes take turns under a lock, one round at a time.
 //!
-//! It may be dropped, and its process may die, at any await: what was sent and not recorded is sent again, with its id.
+//! It can be dropped or crash at any await. Messages that were sent but not recorded are sent again with the same id.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,16 +18,15 @@ use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, Tra
 use crate::observe::RelayTracker;
 use crate::process::Context;
 
-/// How long a round waits for that of another relay before it asks again.
+/// How long a round waits for another relay's lock before it retries.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a shutdown waits for the last messages to go out. The next start sends the rest.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// So many polls apart the outbox is measured.
+/// The number of poll intervals between measurements of the outbox.
 const POLLS_PER_MEASURE: u32 = 5;
 
-/// What an inbox relays with.
 pub(crate) struct Relay {
     pub(super) sender: Sender,
     pub(crate) watch: Arc<RelayTracker>,
@@ -43,7 +42,7 @@ impl Relay {
         }
     }
 
-    /// Runs until the last handler has ended, and sends what that has left.
+    /// Runs until the last handler has ended, then flushes the outbox.
     pub(crate) async fn run<Db: InboxDatabase>(
         self,
         cx: Arc<Context<Db>>,
@@ -67,14 +66,14 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) begin: RoundBegin,
     /// Kept between rounds that follow each other closely.
     pub(super) session: Option<Session<Db>>,
-    /// When the pool wants it back, and when it has been idle for long enough.
+    /// When the session must return to the pool because of its age. `idle_at` is the same for being idle.
     pub(super) release_at: Option<Instant>,
     pub(super) idle_at: Instant,
     pub(super) schedule: Schedule,
     measure_at: Instant,
     pub(super) has_pending: bool,
     pub(super) has_due: bool,
-    /// Whether the broker has confirmed all that the last round took.
+    /// Whether the broker confirmed every message of the last round.
     pub(super) has_sent_all: bool,
     /// Rounds that could not reach the broker, since a message was last sent.
     pub(super) outages: u32,
@@ -85,7 +84,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         let begin = cx.session_config.begin_text(&TransactionOptions {
             isolation: Isolation::ReadCommitted,
             claim_timeout: LOCK_WAIT,
-            // A relay that is frozen keeps the lock for so long.
+            // Limits how long a frozen relay can hold the lock.
             idle_limit: STATEMENT_LIMIT,
         });
         Self {
@@ -193,7 +192,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         Ok(Duration::ZERO)
     }
 
-    /// With nothing to do that is one statement, which locks nothing and needs no session.
+    /// When the outbox is empty, this is one statement that takes no locks and needs no session.
     async fn poll(&mut self) -> sqlx::Result<()> {
         self.schedule.note_poll(Instant::now());
         if let Some(mut session) = self.session.take() {

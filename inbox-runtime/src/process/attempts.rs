@@ -1,31 +1,29 @@
-//! When a message has had enough attempts.
+//! Decides when a message has run out of attempts.
 
 use std::time::Duration;
 
 use crate::db::AttemptCounts;
 use crate::settings::RetryPolicy;
 
-/// By default, the attempts of a message whose failure a repeat cannot mend.
+/// The default number of attempts for a permanent failure.
 pub(crate) const FEW_ATTEMPTS: u32 = 5;
 
-/// How long a handler tries.
+/// A handler's limit on attempts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Attempts {
-    /// Its `max_attempts`, whatever the failure.
+    /// The handler's `max_attempts`, for every kind of failure.
     AtMost(u32),
-    /// The default, which outlasts a partner's bad night.
+    /// The default, which outlasts an overnight outage of a dependency.
     ForADay,
 }
 
-/// A failure, with what came before it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedAttempt {
-    /// This one included.
+    /// The number of attempts, including this one.
     pub(crate) attempts: u32,
     pub(crate) since_first: Duration,
     /// The delay that would follow.
     pub(crate) delay: Duration,
-    /// Whether a repeat can mend it.
     pub(crate) is_retryable: bool,
 }
 
@@ -40,7 +38,7 @@ impl Attempts {
         failed.attempts >= max
     }
 
-    /// Whether a message must not even run any more.
+    /// Returns `true` if the recorded counts already rule out another run.
     pub(crate) const fn forbid_another(self, counted: AttemptCounts) -> bool {
         match self {
             Self::AtMost(max) => counted.all() >= max,

@@ -1,4 +1,4 @@
-//! Runs a user's code with a time limit and its panics caught, and says what its result means.
+//! Runs user code with a timeout, catches its panics, and classifies its result.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,17 +11,16 @@ use super::context::Context;
 use super::failure::{Failure, FailureKind};
 use crate::db::{FailureText, InboxDatabase, Session};
 
-/// What a handler returns.
 pub(super) type Returned = Result<Option<Response>, CallError>;
 
-/// Why a user's code did not return.
+/// The reason why user code did not return.
 pub(super) enum Interrupted {
     Panicked(String),
     TimedOut,
     Aborted,
 }
 
-/// Why a call did not succeed.
+/// The reason why a call did not succeed.
 pub(super) enum Unhandled {
     Failed(Failure),
     Undecodable(FailureText),
@@ -56,7 +55,7 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
     }
 }
 
-/// What the end of a call with so many messages means. The `Display` of a handler's error may panic too.
+/// Classifies the result of a call. Also catches panics in the `Display` of the handler's error.
 pub(super) fn interpret<Db: InboxDatabase>(
     ended: Result<Returned, Interrupted>,
     session: &Session<Db>,

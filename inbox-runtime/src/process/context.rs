@@ -27,11 +27,11 @@ pub(crate) struct Context<Db: InboxDatabase> {
     /// The text that begins a transaction in which no handler runs.
     pub(crate) begin: Arc<str>,
 
-    /// For inline handlers, and for stored ones.
+    /// One for inline handlers, and one for stored handlers.
     pub(crate) exclusive: [Exclusive; 2],
     /// Wakes the relay when a transaction that wrote to the outbox has committed.
     pub(crate) published: Notify,
-    /// Where there is no relay: for the one warning that says so.
+    /// `Some` if there is no relay. Guards the warning about that.
     pub(crate) without_relay: Option<Once>,
 
     pub(crate) clock: Clock,
@@ -39,14 +39,14 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) traces: Traces,
     pub(crate) hook: FailPointHook,
 
-    /// The shutdown has begun: no transaction starts any more.
+    /// Canceled when the shutdown begins. No transaction starts after that.
     pub(crate) stop: CancellationToken,
-    /// The shutdown timeout has expired: handlers that still run are dropped.
+    /// Canceled when the shutdown timeout expires. Running handlers are then dropped.
     pub(crate) abort: CancellationToken,
 }
 
 impl<Db: InboxDatabase> Context<Db> {
-    /// For a task that keeps its connection for a while.
+    /// Opens a session for a task that keeps its connection for a while.
     pub(crate) async fn open_session(&self) -> sqlx::Result<Session<Db>> {
         let opening = Session::open(&self.pool, Arc::clone(&self.session_config));
         limited(
@@ -57,7 +57,7 @@ impl<Db: InboxDatabase> Context<Db> {
         .await
     }
 
-    /// A handler has committed messages to the outbox.
+    /// Notes that a handler has committed messages to the outbox.
     pub(crate) fn note_published(&self) {
         match &self.without_relay {
             None => self.published.notify_one(),
@@ -70,14 +70,14 @@ impl<Db: InboxDatabase> Context<Db> {
         }
     }
 
-    /// Lets a message run alone among those of its mode, so that an inline handler never waits for a slow stored one.
-    /// A single worker needs no such care.
+    /// Returns the lock for running a message exclusively. Each mode has its own, so that an inline handler never waits
+    /// for a slow stored one. With a single worker, they share one.
     pub(crate) fn exclusive_among(&self, mode: Mode) -> &Exclusive {
         &self.exclusive[usize::from(mode == Mode::Stored && self.concurrency.get() > 1)]
     }
 
-    /// Where the database has one writer, waits until no handler runs. SQLite's own lock is not fair: a busy worker
-    /// would take it again and again.
+    /// On a database with one writer, waits until no handler runs. SQLite's own lock is unfair, so a busy worker would
+    /// starve other tasks.
     pub(crate) async fn write_permit(&self) -> Option<Permit> {
         match Db::MAX_CONCURRENCY {
             Some(1) => Some(self.exclusive_among(Mode::Inline).exclusive().await),
@@ -85,8 +85,8 @@ impl<Db: InboxDatabase> Context<Db> {
         }
     }
 
-    /// The [turn to write](Self::write_permit) and a connection, for work that can wait. While it has the turn the worker
-    /// stands still, so that is not kept for a pool that is busy.
+    /// Acquires the [write permit](Self::write_permit) and a connection for low-priority work. The permit blocks the
+    /// worker, so this fails quickly if the pool is busy.
     pub(crate) async fn write_permit_with<T>(
         &self,
         connecting: impl Future<Output = sqlx::Result<T>>,
@@ -101,7 +101,7 @@ impl<Db: InboxDatabase> Context<Db> {
         Ok((permit, connected.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 
-    /// Waits for `future`; `None` when the shutdown comes first.
+    /// Returns the output of `future`, or `None` if the shutdown begins first.
     pub(crate) async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -110,7 +110,7 @@ impl<Db: InboxDatabase> Context<Db> {
         }
     }
 
-    /// Sleeps; `None` when the shutdown comes first.
+    /// Sleeps, and returns `None` if the shutdown begins first.
     pub(crate) async fn sleep(&self, time: Duration) -> Option<()> {
         self.unless_stopped(tokio::time::sleep(time)).await
     }

@@ -30,7 +30,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         Ok(identified) => identified,
         Err(text) => return Ok(Err(text)),
     };
-    // The fence needs a claim. A made-up one leaves the message's own claim alone, and keeps no worker waiting.
+    // The fence needs a claim. A random id avoids touching the real claim or blocking a worker.
     let key = ClaimKey {
         consumer: handler.consumer.as_str(),
         message_id: &format!("dry-run:{:032x}", fastrand::u128(..)),
@@ -82,7 +82,7 @@ fn identify<'a, Db: InboxDatabase>(
     Ok((handler, id, envelope))
 }
 
-/// Runs a handler up to its transaction with the answers that are remembered. No call is made.
+/// Runs a handler up to its transaction, using the stored results of its steps. Makes no external call.
 async fn recall_steps<Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &Registered<Db>,

@@ -1,14 +1,13 @@
-//! Lets work run side by side, or one piece of it exclusively.
+//! A lock that lets work run concurrently or exclusively.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
-/// Hands out permits in the order of asking: while one waits for the exclusive permit, nobody gets a shared one.
+/// Grants permits in FIFO order, so a waiting exclusive request blocks new shared ones.
 #[derive(Default)]
 pub(crate) struct Exclusive(Arc<RwLock<()>>);
 
-/// The right to run.
 #[expect(dead_code, reason = "guards are only dropped")]
 pub(crate) enum Permit {
     Shared(OwnedRwLockReadGuard<()>),

@@ -1,4 +1,4 @@
-//! Why a transaction did not come to its regular end: what a stage hands to `recover`.
+//! The reasons why a transaction can end early, which the stages pass to `recover`.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use super::outcome::Retry;
 use crate::db::{FailureText, InboxDatabase, Session};
 
 pub(super) enum Abort<Db: InboxDatabase> {
-    /// Rolled back, and nothing is left to do but to try again.
+    /// The transaction was rolled back, and only needs a retry.
     Retry(Retry),
     /// Handlers ran, and the transaction was rolled back or its session closed.
     Failed(Failure),
-    /// COMMIT got no answer.
+    /// COMMIT got no response.
     UnknownCommit(sqlx::Error),
     /// A single message won its claim, which this session still holds, but must not run.
     Blocked(Blocked, Box<Session<Db>>),
-    /// A single message has another payload than the one that was processed under its id.
+    /// A single message's payload differs from the one that was processed under its id.
     Collision,
 }
 
@@ -28,7 +28,7 @@ impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
     }
 }
 
-/// What keeps a message from its handler.
+/// The reason why a message must not reach its handler.
 pub(super) enum Blocked {
     /// Its id has an open dead letter.
     DeadLetter,
@@ -49,15 +49,15 @@ pub(super) struct Failure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// The handler's, with the delay that it asked for.
+    /// The handler returned an error, and may have requested a delay.
     Handler(Option<Duration>),
-    /// The handler's, of a kind that a repeat does not mend: a panic, a misuse of the transaction.
+    /// A permanent failure, such as a panic or a misuse of the transaction.
     Bug,
     /// The handler says that the message can never succeed.
     Rejected,
     /// A handler's argument cannot be provided.
     Configuration,
-    /// A statement of ours failed.
+    /// One of the inbox's own statements failed.
     Infrastructure,
 }
 
@@ -84,7 +84,8 @@ impl Failure {
         ))
     }
 
-    /// Whether the session must be closed. A panic may be the driver's, over a column that is no longer where it was.
+    /// Returns `true` if the session must be closed. A panic may come from the driver's stale view of a table's
+    /// columns.
     pub(super) fn spoils_session(&self) -> bool {
         matches!(self.kind, FailureKind::Bug)
             || self.cause.is_some_and(ErrorClass::spoils_connection)

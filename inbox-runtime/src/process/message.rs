@@ -92,7 +92,7 @@ impl<'a> Message<'a> {
             .saturating_add(1)
     }
 
-    /// Leaves the message with its sender. Nothing is written.
+    /// Responds to the sender with an error. Nothing is written.
     pub(crate) fn refuse(&mut self, reply: Reply) -> Retry {
         self.history.reply = Some(Box::new(reply));
         Retry::Refused
@@ -157,7 +157,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Returns `true` if something still has to be written that only this process knows.
+    /// Returns `true` if this process holds state that it has not written to the database yet.
     pub(crate) const fn has_unwritten_state(&self) -> bool {
         self.has_open_start || self.in_doubt.is_some()
     }

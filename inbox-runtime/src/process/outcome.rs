@@ -32,7 +32,7 @@ pub(crate) enum Retry {
     ProbeFailed { retry_after: Option<Duration> },
     /// The transaction conflicted with another one.
     Conflict,
-    /// The connection failed under the handler.
+    /// The connection failed while the handler ran.
     LostConnection,
     /// A lasting fault affects this message but perhaps not others, so it should make room for them.
     Postponed { delay: Duration, fault: Fault },

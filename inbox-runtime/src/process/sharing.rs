@@ -1,4 +1,4 @@
-//! How many messages of a handler share a transaction: more while that goes well, fewer when it does not.
+//! Adapts how many messages share a transaction: more after successes, fewer after slow or conflicting transactions.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,16 +7,16 @@ use std::time::Duration;
 /// A transaction that takes longer holds its locks for too long.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// How many messages go alone after a conflict: a deadlock costs a second.
+/// How many messages run alone after a conflict. A deadlock takes a second to detect.
 const ALONE_AFTER_A_CONFLICT: usize = 2000;
 
-/// For how many messages a savepoint each costs less than another failed transaction.
+/// How many messages get a savepoint after a failure. Up to here, that is cheaper than another failed transaction.
 const SAVEPOINTS_AFTER_A_FAILURE: usize = 200;
 
-/// How many messages may share a transaction at most.
+/// The maximum number of messages that share a transaction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SharingLimits {
-    /// With an ordering key, which keeps transactions from meeting in the same rows.
+    /// For messages with an ordering key, which keeps transactions from locking the same rows.
     pub(crate) ordered: usize,
     pub(crate) unordered: usize,
     pub(crate) at_first: usize,
@@ -34,12 +34,12 @@ impl SharingLimits {
     }
 }
 
-/// A guess about the future, so an update that is lost in a race does no harm.
+/// These values are heuristics, so an update that is lost in a race is harmless.
 #[derive(Debug)]
 pub(crate) struct Sharing {
     limits: SharingLimits,
     size: AtomicUsize,
-    /// How many more messages go alone.
+    /// How many more messages run alone.
     alone: AtomicUsize,
     /// How many more messages get a savepoint.
     savepoints: AtomicUsize,
@@ -91,7 +91,7 @@ impl Sharing {
     }
 }
 
-/// Returns whether anything was left to count down.
+/// Returns `true` if the counter was above zero.
 fn count_down(counter: &AtomicUsize, by: usize) -> bool {
     let less = |left: usize| (left > 0).then(|| left.saturating_sub(by));
     counter.fetch_update(Relaxed, Relaxed, less).is_ok()

@@ -1,7 +1,8 @@
-//! The calls of a handler with steps, between the look at its claim and the claim that counts. No transaction waits for one.
+//! Runs a handler's external calls between a trial claim and the real one. No transaction is open during a call.
 //!
-//! A step is leased, called, and its answer committed. After a crash before that commit the lease runs out, and the call is
-//! repeated under the same key. What the handler returns is judged behind the claim, like the result of any other.
+//! Each step is leased, then called, and then its result is committed. After a crash before that commit, the lease
+//! expires and the call is repeated with the same idempotency key. The handler's return value is evaluated after the
+//! real claim, as for any other handler.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -20,10 +21,10 @@ use super::suspended::{Request, Suspended};
 use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
 use crate::observe::{Event, FailPoint};
 
-/// How often an answer is offered to a database that takes connections.
+/// How many times storing a result is tried while the database accepts connections.
 const MAX_STORE_TRIES: usize = 3;
 
-/// Ends the look in `session`, and runs the handler until it asks for its transaction or ends.
+/// Rolls back the trial claim, and runs the handler until it asks for its transaction or returns.
 pub(super) async fn run_steps<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -31,7 +32,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
 ) -> Result<Box<Suspended<Db>>, Abort<Db>> {
     let cx = conn.cx;
     conn.roll_back(session).await;
-    // Others that wait for their turn to write need not wait for a service.
+    // Other writers should not wait for an external service.
     if Db::MAX_CONCURRENCY == Some(1) {
         group.permit = None;
     }
@@ -45,7 +46,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         leased: BTreeSet::new(),
     };
     let served = calls.serve(&mut suspended).await;
-    // If this fails, the next attempt waits until the lease has run out.
+    // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
     if suspended.is_aborted() {
         tracing::warn!(
@@ -63,7 +64,7 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     message: &'w Message<'w>,
     key: ClaimKey<'w>,
     lease: StepLease,
-    /// The steps that it has leased.
+    /// The names of the leased steps.
     leased: BTreeSet<String>,
 }
 
@@ -77,7 +78,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         while let Some(request) = suspended.run(cx, renew_at).await {
             match request {
                 Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
-                // It would fail like an outage, which costs no attempt, and the call be repeated for ever.
+                // Storing it would fail like an outage, which costs no attempt, so the call would repeat forever.
                 Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(format!(
                     "the answer of the step `{step}` has {} bytes as JSON, and the database takes {limit}; return a \
                      reference to it",
@@ -86,7 +87,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 Request::Store(step, result, reply) => {
                     _ = reply.send(self.store(&step, &result).await?)
                 }
-                // The call goes on whatever becomes of this: its answer is worth having.
+                // The call continues even if the renewal fails, because its result is still useful.
                 Request::Time => {
                     let _ = self.renew().await;
                     renew_at = next_renewal();
@@ -96,7 +97,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         Ok(())
     }
 
-    /// The remembered answer, or else the lease.
+    /// Returns the step's stored result, or leases the step and returns `None`.
     async fn start(&mut self, step: String) -> Result<Option<StepResult>, Abort<Db>> {
         let (mut session, _permit) = self.begin().await?;
         let state = statement(
@@ -123,7 +124,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         }
     }
 
-    /// The call was made for another message with this id. The rule is that for a duplicate with another payload.
+    /// Handles a result that was stored for another payload with this id, like any other collision.
     fn on_other_payload(&self) -> Result<(), Abort<Db>> {
         if self.message.is_request || self.conn.cx.settings.dead_letter_collisions {
             return Err(Abort::Collision);
@@ -140,7 +141,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         PayloadHash::of(&self.message.envelope.payload)
     }
 
-    /// Waits out an outage: nobody else has the answer.
+    /// Waits out an outage, because only this process has the result.
     async fn store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
         self.conn
             .cx

@@ -1,4 +1,4 @@
-//! A handler with steps, from its first line until it has its transaction. It runs only while its worker waits for it.
+//! A handler with steps, before it has its transaction. It runs only while its worker polls it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::db::{InboxDatabase, Session};
 pub(super) struct Suspended<Db: InboxDatabase> {
     state: State<Db>,
     requests: mpsc::UnboundedReceiver<StepRequest<Db>>,
-    /// Of its time limit. What the worker takes between two requests is not the handler's time.
+    /// The rest of the handler's timeout. The time that the worker spends on its requests does not count.
     time_left: Duration,
 }
 
@@ -27,11 +27,11 @@ enum State<Db: InboxDatabase> {
     Failed(String),
 }
 
-/// What a handler needs before it can go on.
+/// A request from the handler to its worker.
 pub(super) enum Request {
     Start(String, oneshot::Sender<Option<StepResult>>),
     Store(String, StepResult, oneshot::Sender<StepResult>),
-    /// Nothing: it is still at work.
+    /// The deadline passed while the handler was still running.
     Time,
 }
 
@@ -55,11 +55,11 @@ impl<Db: InboxDatabase> Suspended<Db> {
         })
     }
 
-    /// Lets the handler run until it asks for something, or `until`. `None`: it waits for its transaction, or has ended.
+    /// Runs the handler until its next request or `until`. Returns `None` if it has ended or waits for its transaction.
     pub(super) async fn run(&mut self, cx: &Context<Db>, until: Instant) -> Option<Request> {
         loop {
             let State::Running(running) = &mut self.state else {
-                // Of two steps side by side, one may have answered just before the other ended the handler.
+                // With concurrent steps, one may have returned just before another ended the handler.
                 match self.requests.try_recv().ok()? {
                     StepRequest::Store(name, result, reply) => {
                         return Some(Request::Store(name, result, reply));
@@ -110,7 +110,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         }
     }
 
-    /// Lends the handler the open transaction, if it waits for that. The outer error: it has not given that back.
+    /// Lends the open transaction to the handler, if it is waiting for one. The outer error means that it kept it.
     pub(super) async fn finish(
         self,
         cx: &Context<Db>,

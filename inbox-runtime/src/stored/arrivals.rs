@@ -1,6 +1,6 @@
-//! What waits to be stored for one consumer, in order of arrival.
+//! The messages that wait to be stored for one consumer, in order of arrival.
 //!
-//! A message that the database did not take stays in its place, and holds up its own aggregate only.
+//! A message that could not be stored keeps its place, and blocks only its own ordering key.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, NewMessage, StoredKey
 use crate::dispatch::{Job, Status, Subscriber};
 use crate::process::Invalid;
 
-/// Where a message goes in the table.
+/// The values that identify and schedule a stored message.
 pub(super) struct Placement<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     pub(super) id: MessageId,
@@ -94,12 +94,12 @@ impl<Db: InboxDatabase> Arrivals<Db> {
         self.0.is_empty()
     }
 
-    /// Returns what is left of a batch.
+    /// Returns the unfinished part of a batch to the front.
     pub(super) fn put_back(&mut self, batch: Vec<Arrival<Db>>) {
         self.0.splice(..0, batch);
     }
 
-    /// The next messages, with different ids. Empty if none is due.
+    /// Removes and returns the next due messages, with distinct ids.
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
         self.0.retain(|arrival| !arrival.job.is_revoked());
         let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> Arrivals<Db> {
         self.0.extract_if(.., joins).collect()
     }
 
-    /// When a message that was not taken is tried again.
+    /// Returns the time of the earliest retry.
     pub(super) fn next_try(&self) -> Option<Instant> {
         let until = |arrival: &Arrival<Db>| match arrival.job.status {
             Status::Waiting { until, .. } => Some(until),

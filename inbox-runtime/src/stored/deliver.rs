@@ -1,4 +1,4 @@
-//! Makes a delivery of a leased message.
+//! Turns a leased message into a delivery.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -14,11 +14,11 @@ use crate::observe::FailPoint;
 use crate::process::LeasedRow;
 
 pub(super) struct Deliverer<Db: InboxDatabase> {
-    /// By the source that delivered a message first.
+    /// Keyed by the message's original source.
     routes: HashMap<String, Arc<Route<Db>>>,
     /// For sources that this process does not have.
     any_source: Route<Db>,
-    /// Only counts: the windows of the leases are the bound.
+    /// Only used for counting. The lease windows set the limit.
     unsettled: Prefetch,
 }
 
@@ -27,7 +27,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         routes: impl Iterator<Item = &'r Route<Db>>,
         any_source: &Route<Db>,
     ) -> Self {
-        // The row itself waits, however long, and nobody counts.
+        // A row can wait for any delay, and its nacks are not counted.
         let capabilities = Capabilities::new()
             .max_delay(Duration::MAX)
             .counts_nacks(false);
@@ -69,7 +69,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             only_for: only_for.filter(|_| consumer.is_none()),
             id: consumer.and(MessageId::new(&message.message_id).ok()),
             lease: message.lease,
-            // Either may be of the other mode, during a rolling update.
+            // During a rolling update, the row and the handler can have different modes.
             is_stored_mode: message.age.is_some() || backlog.is_stored,
             is_unidentified: is_unidentified && consumer.is_none(),
             is_done: false.into(),

@@ -1,6 +1,6 @@
-//! The one task that writes leases. In each round it ends, renews, reaps, passes turns on, and leases.
+//! The only task that writes leases. Each round ends, renews and reaps leases, advances ordering keys, and leases rows.
 //!
-//! A round may be dropped at any await: what it has not written is written by the next one, or left to the reaper.
+//! A round can be dropped at any await. The next round or the reaper then completes its writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,26 +20,26 @@ use crate::db::{
 use crate::dispatch::{Dispatcher, Route};
 use crate::process::LeasedRow;
 
-/// How long a round waits for a lock, and a verdict for a row that was locked. Renewals wait meanwhile.
+/// How long a round waits for a lock, and how soon a write to a locked row is retried. Renewals wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Leaser<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     leases: Arc<Leases<Db>>,
     deliverer: Deliverer<Db>,
-    /// What this process is called in the rows that it leases.
+    /// This process's name in the rows that it leases.
     name: String,
     begin: Arc<str>,
     /// Kept between rounds in stored mode, so that renewals seldom depend on a busy pool.
     session: Option<Session<Db>>,
     release_at: Option<Instant>,
     unwritten: Vec<(Lease, Write)>,
-    /// By consumer.
+    /// The ordering keys to advance, by consumer.
     turns: BTreeMap<String, Vec<FinishedHead>>,
     renewed_at: Instant,
 }
 
-/// What a verdict does to its row.
+/// The change that an ack or a nack makes to its row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Write {
     MarkDone,
@@ -103,7 +103,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         let _ = tokio::time::timeout(STATEMENT_LIMIT, ending).await;
     }
 
-    /// `false`: the shutdown has come, and no lease is left.
+    /// Returns `false` when the shutdown has begun and no lease is left.
     async fn wait_for_work(&mut self) -> bool {
         let (stop, backlog) = (&self.dispatcher.cx.stop, &self.dispatcher.backlog);
         let deliverer = &self.deliverer;
@@ -166,7 +166,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 self.dispatcher.cx.open_session().await?
             }
         };
-        // First, so that after a standstill this process does not reap its own leases.
+        // Renew first, so that a process that was stalled does not reap its own leases.
         limited(
             STATEMENT_LIMIT,
             "renewing leases",
@@ -188,7 +188,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
         {
-            // Or MySQL would close it for the idle limit of its last transaction.
+            // Otherwise, MySQL would close the session after the idle limit of its last transaction.
             limited(STATEMENT_LIMIT, "the clean-up", session.clean_up()).await?;
             self.session = Some(session);
         } else {
@@ -217,7 +217,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         }
     }
 
-    /// Writing a verdict twice does nothing: its lease is over.
+    /// Repeating a write is harmless, because its lease has ended.
     async fn end_and_renew(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         let now = Instant::now();
         let renews = self.renew_at().is_some_and(|at| at <= now);
@@ -256,7 +256,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    /// Does what processes that are gone have left undone, for any consumer.
+    /// Releases expired leases and finds ordering keys that crashed processes did not advance, for all consumers.
     async fn reap(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         session.begin(&self.begin).await?;
         let leases = session.messages().reap().await?;
@@ -321,7 +321,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 }
 
-/// Work that did not get its lock is left for later: a poll finds it again.
+/// Ignores a lock timeout, because a later poll finds the work again.
 async fn unless_busy<Db: InboxDatabase>(
     done: sqlx::Result<()>,
     session: &mut Session<Db>,

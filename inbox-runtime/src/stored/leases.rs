@@ -1,4 +1,4 @@
-//! The leases that this process holds. Workers settle them here without waiting, and the leaser writes that down.
+//! The leases that this process holds. Workers settle them here without waiting, and the leaser writes the results.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +13,7 @@ use crate::db::{InboxDatabase, Lease};
 use crate::dispatch::Dispatcher;
 use crate::process::LeasedRow;
 
-/// While the workers have enough to do, a verdict waits so long for others to be written with it.
+/// While the workers are busy, acks and nacks wait this long so that they can be written together.
 const GATHER: Duration = Duration::from_millis(20);
 
 pub(super) struct Leases<Db: InboxDatabase> {
@@ -23,7 +23,7 @@ pub(super) struct Leases<Db: InboxDatabase> {
 
 #[derive(Default)]
 struct State {
-    /// By the numbers of their tokens. A row can be here twice: with a lease that was lost, and with a new one.
+    /// Keyed by token number. A row can appear twice, with a lost lease and with a new one.
     held: BTreeMap<u64, Held>,
     last_token: u64,
     /// One for each lane.
@@ -36,7 +36,7 @@ struct Held {
     row: Arc<LeasedRow>,
     lane: usize,
     since: Instant,
-    /// Whether a worker has turned to it.
+    /// Whether a worker has picked it up.
     is_started: bool,
     is_lost: bool,
 }
@@ -85,7 +85,7 @@ impl<Db: InboxDatabase> Leases<Db> {
         SettleToken::new(state.last_token)
     }
 
-    /// How many messages a lane should get now.
+    /// Returns how many messages to lease for a lane now.
     pub(super) fn wanted(&self, lane: usize) -> usize {
         self.lock().windows[lane].wanted()
     }
@@ -102,14 +102,14 @@ impl<Db: InboxDatabase> Leases<Db> {
             .collect()
     }
 
-    /// Messages of other rows are not started any more.
+    /// Marks the leases of all other rows as lost, so that their messages do not start.
     pub(super) fn keep_only(&self, rows: &[i64]) {
         for held in self.lock().held.values_mut() {
             held.is_lost |= !rows.contains(&held.row.lease.row);
         }
     }
 
-    /// Hands back what was leased while messages were fast and still waits, the newest first. Its jobs are void.
+    /// Nacks surplus messages that have waited too long for a worker, newest first, and revokes their jobs.
     pub(super) fn shed(&self) {
         let mut state = self.lock();
         let waiting = state.held.iter().rev().filter(|(_, held)| !held.is_started);
@@ -128,7 +128,7 @@ impl<Db: InboxDatabase> Leases<Db> {
         }
     }
 
-    /// When the verdicts should be written, if there are any.
+    /// Returns when the pending acks and nacks should be written.
     pub(super) fn write_at(&self) -> Option<Instant> {
         self.lock().write_at
     }
@@ -180,7 +180,7 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
             held.is_started = true;
             held.is_lost
         });
-        // What is void is never settled.
+        // A revoked delivery is never settled.
         if is_lost && state.remove(token).is_some() {
             self.dispatcher.backlog.wake_leaser.notify_one();
         }

@@ -1,4 +1,4 @@
-//! Hears of messages that other processes have stored or published.
+//! Listens for notifications about messages that other processes have stored or published.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             |heard| match heard {
                 Notification::Stored(consumer) => dispatcher.backlog.note_due(consumer),
                 Notification::Published => dispatcher.cx.published.notify_one(),
-                // A poll finds what came while nobody listened.
+                // Poll for messages that arrived while no connection was listening.
                 Notification::Listening => {
                     failures = 0;
                     dispatcher.backlog.scheduled.notify_one();

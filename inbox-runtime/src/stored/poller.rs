@@ -1,4 +1,4 @@
-//! Asks the database what is due, and what time it is. With nothing to do that is one statement, which locks nothing.
+//! Polls the database for due messages and its clock. When idle, that is one statement that takes no locks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         }
     }
 
-    /// Runs until the shutdown. A poll that it interrupts loses nothing.
+    /// Runs until the shutdown, which can safely interrupt a poll.
     pub(crate) async fn run(self) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut failures = 0_u32;
@@ -71,7 +71,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         }
     }
 
-    /// Notes what is due, and returns how long until more is.
+    /// Flags the lanes that are due, and returns the time until the next message is due.
     async fn poll(&self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let lanes = &dispatcher.backlog.lanes;

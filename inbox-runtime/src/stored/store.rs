@@ -1,7 +1,7 @@
-//! Stores whatever waits, in one transaction for each consumer.
+//! Stores incoming messages, in one transaction for each consumer.
 //!
-//! The task is never dropped. After a crash the broker delivers again what was not acked, and what was committed is
-//! known then.
+//! The task is never dropped. After a crash, the broker redelivers the unacked messages, and those that were already
+//! stored are recognized as duplicates.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,7 +21,7 @@ use crate::process::{
 
 const STORING: &str = "storing the message";
 
-/// Runs until the shutdown. What is not stored by then goes to the queue, from where it is handed back.
+/// Runs until the shutdown. Jobs that are not stored by then go to the queue, and are nacked from there.
 pub(crate) async fn run_store<Db: InboxDatabase>(
     dispatcher: Arc<Dispatcher<Db>>,
     mut arrivals: UnboundedReceiver<Job<Db>>,
@@ -97,7 +97,7 @@ async fn next<Db: InboxDatabase>(
     }
 }
 
-/// Puts a job in line, or makes a dead letter of it.
+/// Queues a job to be stored, or settles it if it is invalid.
 async fn enqueue<Db: InboxDatabase>(
     settler: &mut Settler<'_, Db>,
     queues: &mut [Arrivals<Db>],
@@ -113,7 +113,7 @@ async fn enqueue<Db: InboxDatabase>(
     }
 }
 
-/// Stores a batch, and acks and removes what is finished. A batch that fails comes again in halves.
+/// Stores a batch, then acks and removes the finished jobs. A failed batch is retried in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
     let results = transact(&mut settler.conn, batch).await;
@@ -141,7 +141,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
         arrival.job.inform_breaker(outcome);
         arrival.job.record(Some(&arrival.placement.id), outcome);
     }
-    // Also for duplicates: they may be our own, of a COMMIT that got no answer.
+    // Also for duplicates, which our own in-doubt commit may have stored.
     if results.is_ok() {
         dispatcher
             .backlog
@@ -152,7 +152,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     settler.settle(finished).await;
 }
 
-/// Answers `None` for each message that it has stored.
+/// Returns the existing copy of each message, or `None` if it was newly stored.
 async fn transact<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     batch: &mut [Arrival<Db>],
@@ -172,7 +172,7 @@ async fn transact<Db: InboxDatabase>(
         return Err(Retry::Conflict);
     }
     Err(match batch {
-        // The first failure may be that of a connection which was lost while it idled.
+        // The first failure may only mean that an idle connection was lost.
         [alone] if alone.job.history.uncounted_tries > 0 => {
             not_stored(cx, &alone.job.message(), STORING, &error)
         }
@@ -193,7 +193,7 @@ async fn insert<Db: InboxDatabase>(
         .collect();
     session.begin(&cx.begin).await?;
     let mut rows = session.messages();
-    // A lock is a write, so this commit also flushes the claims by which it takes messages for duplicates.
+    // Locking is a write, so this commit also flushes any claims that identified duplicates.
     if !keys.is_empty() || cx.settings.ack_after_flush {
         rows.lock_order(consumer).await?;
     }

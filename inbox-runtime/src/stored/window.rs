@@ -1,9 +1,9 @@
-//! How many messages of a consumer this process leases: what its workers take at once, and more only while messages
-//! are fast. A slow message that waited here could be in work in another process.
+//! Decides how many of a consumer's messages this process leases: enough for its workers, and more only while messages
+//! finish quickly. A slow message that waits here could be running in another process.
 
 use std::time::Duration;
 
-/// From its lease to its end, a message that is fast takes less.
+/// A message is fast if it finishes within this time after it was leased.
 const FAST: Duration = Duration::from_millis(250);
 
 pub(super) struct Window {
@@ -24,7 +24,7 @@ impl Window {
         }
     }
 
-    /// How many to lease now. None until half is used up or a worker runs dry, because a lease of many is cheaper.
+    /// Returns how many messages to lease now. Waits until half are finished or a worker is idle, to lease in bulk.
     pub(super) const fn wanted(&self) -> usize {
         if self.held < self.min || self.held <= self.size / 2 {
             self.size - self.held
@@ -33,7 +33,7 @@ impl Window {
         }
     }
 
-    /// Whether a message that has waited so long for a worker should be left to other processes.
+    /// Returns `true` if a message that has waited this long for a worker should be left to other processes.
     pub(super) fn is_hoarding(&self, waited: Duration) -> bool {
         self.held > self.min && waited >= FAST * 4
     }
@@ -42,7 +42,7 @@ impl Window {
         self.held += 1;
     }
 
-    /// Its messages have turned slow.
+    /// Shrinks the window to its minimum, because messages have become slow.
     pub(super) const fn close(&mut self) {
         self.size = self.min;
     }

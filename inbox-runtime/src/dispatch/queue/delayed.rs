@@ -1,4 +1,4 @@
-//! Items that return to the queue when they are due, or at once at a shutdown.
+//! Holds items until they are due or the shutdown begins, then returns them to the queue.
 
 use std::sync::Arc;
 use std::time::Duration;

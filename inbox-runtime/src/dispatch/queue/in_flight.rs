@@ -1,4 +1,4 @@
-//! Lets one item with an identity be in flight at a time; its copies wait behind it.
+//! Allows one item per identity to be in flight. Its copies wait until it is done.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Ordered, Queue, Taken};
 
-/// The identities in flight, each with the copies that wait for it. Items wait here and workers never do, so there
-/// is no deadlock.
+/// The identities in flight, each with its waiting copies. Only items wait here, never workers, so it cannot deadlock.
 pub(crate) struct InFlight<Id, T> {
     copies: Mutex<HashMap<Id, Vec<T>>>,
     queue: Arc<Queue<T>>,
@@ -22,7 +21,7 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
         })
     }
 
-    /// Marks `id` as in flight. If it is already, the item stays here and returns to the queue when that ends.
+    /// Marks `id` as in flight. If it already is, keeps the item and requeues it when the other one is done.
     pub(crate) fn enter(
         self: &Arc<Self>,
         id: Id,
@@ -50,7 +49,7 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
     }
 }
 
-/// An identity is in flight for as long as this lives.
+/// Keeps an identity in flight until it is dropped.
 pub(crate) struct InFlightGuard<Id: Clone + Eq + Hash, T: Ordered> {
     in_flight: Arc<InFlight<Id, T>>,
     id: Id,

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
 
-/// The hash of an ordering key. Two keys with one hash are ordered among each other, which harms nobody.
+/// The hash of an ordering key. A collision is harmless, because it only orders two keys together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct OrderingKey(u64);
 
@@ -17,18 +17,17 @@ impl OrderingKey {
 
 /// An item of the queue.
 pub(crate) trait Ordered {
-    /// The number of its lane.
     fn lane(&self) -> usize;
 
-    /// What it stays in order with, within its lane.
+    /// Items of one lane with the same key stay in order.
     fn ordering_key(&self) -> Option<OrderingKey>;
 }
 
 pub(super) struct Lane<T> {
-    /// What any worker may take.
+    /// The items and keys that any worker may take.
     ready: VecDeque<Ready<T>>,
     by_key: HashMap<OrderingKey, Keyed<T>>,
-    /// For each worker, the keys that it owns and under which more may wait.
+    /// For each worker, the keys that it owns and that may have waiting items.
     owned: Vec<VecDeque<OrderingKey>>,
     len: usize,
 }
@@ -82,7 +81,7 @@ impl<T: Ordered> Lane<T> {
         self.has_ready() || !self.owned[worker].is_empty()
     }
 
-    /// Everything that waits, whoever owns its key.
+    /// Removes all waiting items, even those with an owned key.
     pub(super) fn drain(&mut self) -> Vec<T> {
         let mut drained = Vec::with_capacity(self.len);
         for ready in self.ready.drain(..) {
@@ -116,7 +115,7 @@ impl<T: Ordered> Lane<T> {
         }
     }
 
-    /// What is ready comes first: a busy key must not keep its worker from all the others.
+    /// Prefers the ready list, so that a busy key does not monopolize its worker.
     pub(super) fn take(&mut self, worker: usize) -> Option<T> {
         let item = match self.ready.pop_front() {
             Some(Ready::Item(item)) => item,
@@ -147,7 +146,7 @@ impl<T: Ordered> Lane<T> {
         Some(item)
     }
 
-    /// The owner is done with one item. Returns whether the key became ready for others.
+    /// Notes that the owner has finished one item. Returns `true` if the key became ready for other workers.
     pub(super) fn release(&mut self, key: OrderingKey, then: End) -> bool {
         let Some(keyed) = self.by_key.get_mut(&key) else {
             return false;

@@ -1,4 +1,4 @@
-//! What waits for a worker, in lanes that share the workers fairly: a slow lane does not hold up the others.
+//! The work queue. Its lanes share the workers fairly, so that a slow lane does not block the others.
 
 mod delayed;
 mod in_flight;
@@ -14,12 +14,12 @@ pub(super) use self::in_flight::{InFlight, InFlightGuard};
 use self::lane::{End, Lane};
 pub(crate) use self::lane::{Ordered, OrderingKey};
 
-/// A queue without a bound of its own: whoever pushes limits it.
+/// An unbounded queue. Its producers limit its size.
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
     /// Wakes the worker that began to wait last, so that the others stay idle and can release their connections.
     work_available: Notify,
-    /// Wakes those that wait for more of their lane, when it has no room for the worker that `news` wakes.
+    /// Wakes workers that wait in `take_more`, when their lane has no room for another worker.
     more_available: Notify,
 }
 
@@ -28,16 +28,16 @@ struct State<T> {
     /// For each lane, how many workers may serve it, and how many do.
     limits: Vec<usize>,
     busy: Vec<usize>,
-    /// Lanes that also have a limit together, and that limit.
+    /// Lanes that also share a combined limit, and that limit.
     joint: (Vec<usize>, usize),
-    /// For each worker, the lane that it serves: from taking an item until it asks for the next.
+    /// For each worker, the lane that it serves from taking an item until it asks for the next one.
     serves: Vec<Option<usize>>,
-    /// The lane that comes first among equals.
+    /// The lane that wins a tie.
     turn: usize,
 }
 
 impl<T: Ordered> Queue<T> {
-    /// A queue for workers with the numbers `0..workers`, and with a lane for each of `limits`.
+    /// Creates a queue for the workers `0..workers`, with one lane for each of `limits`.
     pub(crate) fn new(workers: usize, limits: impl IntoIterator<Item = usize>) -> Arc<Self> {
         let limits = Vec::from_iter(limits);
         Arc::new(Self {
@@ -54,7 +54,7 @@ impl<T: Ordered> Queue<T> {
         })
     }
 
-    /// Lets no more than `workers` serve these lanes together.
+    /// Limits the total number of workers that serve these lanes.
     pub(crate) fn limit_together(&self, lanes: Vec<usize>, workers: usize) {
         self.lock().joint = (lanes, workers);
     }
@@ -80,14 +80,14 @@ impl<T: Ordered> Queue<T> {
         self.work_available.notify_last();
     }
 
-    /// The next item that this worker may have, if one waits. The worker is done with its last one.
+    /// Takes the next available item for a worker that has finished its previous one.
     pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         let mut state = self.lock();
         state.assign(worker);
         self.take_from_lane(state, worker)
     }
 
-    /// One more item of the lane that this worker serves, if one waits.
+    /// Takes another item from the lane that the worker is serving.
     pub(crate) fn try_take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         self.take_from_lane(self.lock(), worker)
     }
@@ -115,7 +115,7 @@ impl<T: Ordered> Queue<T> {
         Some(Taken { item, ownership })
     }
 
-    /// The next item, as soon as there is one. Loses nothing when it is dropped.
+    /// Waits for the next item. Cancel safe.
     pub(crate) async fn take(self: &Arc<Self>, worker: usize) -> Taken<T> {
         loop {
             if let Some(taken) = self.try_take(worker) {
@@ -125,7 +125,7 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
-    /// Waits for one more item of the worker's lane; `None` as soon as another lane needs a worker.
+    /// Waits for another item from the worker's lane. Returns `None` as soon as another lane needs a worker.
     pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         loop {
             let more_available = self.more_available.notified();
@@ -141,12 +141,12 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
-    /// Everything that waits, whoever owns its key.
+    /// Removes all waiting items, even those with an owned key.
     pub(crate) fn try_drain(&self) -> Vec<T> {
         self.lock().lanes.iter_mut().flat_map(Lane::drain).collect()
     }
 
-    /// Everything that waits, as soon as something does. Loses nothing when it is dropped.
+    /// Waits until the queue is not empty, and removes all items. Cancel safe.
     pub(crate) async fn drain(&self) -> Vec<T> {
         loop {
             let drained = self.try_drain();
@@ -157,7 +157,7 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
-    /// One worker's share of a lane's items, with the one that it has taken.
+    /// Returns one worker's share of a lane's items, including the one that it has taken.
     pub(crate) fn fair_share(&self, lane: usize) -> usize {
         let state = self.lock();
         (state.lanes[lane].len() + 1).div_ceil(state.limits[lane])
@@ -173,7 +173,7 @@ impl<T: Ordered> State<T> {
         self.lanes[item.lane()].put(item, end);
     }
 
-    /// Sends a worker to the lane with the fewest workers, of those that have room and something for it.
+    /// Assigns a worker to the least busy lane that has room and an item for it.
     fn assign(&mut self, worker: usize) {
         if let Some(left) = self.serves[worker] {
             self.busy[left] -= 1;
@@ -211,7 +211,7 @@ pub(crate) struct Taken<T: Ordered> {
 }
 
 impl<T: Ordered> Taken<T> {
-    /// An item that did not come from the queue, and so owns no key.
+    /// Wraps an item that did not come from the queue, and so owns no key.
     pub(crate) const fn unowned(item: T) -> Self {
         Self {
             item,
@@ -219,7 +219,7 @@ impl<T: Ordered> Taken<T> {
         }
     }
 
-    /// The item alone: what has the same ordering key goes on without it.
+    /// Unwraps the item, and lets other items with its ordering key proceed.
     pub(crate) fn release(self) -> T {
         self.item
     }
@@ -243,7 +243,7 @@ struct Ownership<T: Ordered> {
     queue: Arc<Queue<T>>,
     lane: usize,
     key: OrderingKey,
-    /// Where the key goes when nobody owns it any more.
+    /// The end of the ready list that the key joins when it is released.
     then: End,
 }
 

@@ -181,7 +181,7 @@ pub(super) async fn collision<Db: InboxDatabase>(
     store(conn, &member.message, &letter).await
 }
 
-/// Dead-letters a message whose handler committed by itself. The work may be incomplete, so an operator has to decide.
+/// Dead-letters a message whose handler ran its own COMMIT. The work may be incomplete, so an operator has to decide.
 pub(super) async fn handler_committed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     member: &Member<'_>,

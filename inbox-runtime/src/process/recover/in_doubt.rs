@@ -1,6 +1,6 @@
-//! Resolves an in-doubt commit: our COMMIT got no response, or a handler that failed may have committed by itself.
+//! Resolves an in-doubt commit: our COMMIT got no response, or a failed handler may have run its own COMMIT.
 //!
-//! The claims of a transaction are committed together or not at all, so one stands for all.
+//! A transaction's claims are committed atomically, so checking one of them is enough.
 
 use inbox_core::Reply;
 
@@ -14,7 +14,7 @@ use crate::process::report::statement;
 
 const READING: &str = "reading the claim";
 
-/// A claim that is there is the answer. None proves nothing: the COMMIT may still be on its way.
+/// Finding the claim proves the commit. A missing claim proves nothing, because the COMMIT may still be in progress.
 pub(super) async fn unknown_commit<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -28,7 +28,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     let mut session = conn.try_session().await.or(Err(unknown))?;
     let member = group.claimed().next().ok_or(unknown)?;
     let mark = member.won().and_then(|won| won.mark.as_deref());
-    // The server may hold a lost transaction for long. This waits for it no longer than a claim would.
+    // The server may keep a lost transaction open for a long time, so wait no longer than a claim would.
     let limit = STATEMENT_LIMIT.min(conn.cx.settings.claim_timeout);
     let reading = session.find_claim(group.handler.key(member.id), mark);
     let found = limited(limit, READING, reading).await.or(Err(unknown))?;
@@ -44,15 +44,15 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     }
 }
 
-/// Marks the claimed members of a failed group. None of them is claimed again before the doubt is resolved: it would
-/// pass for a duplicate, with half of its work done or none.
+/// Marks the claimed members of a failed group as in doubt. They must not be claimed again until that is resolved, or a
+/// partly committed message would be skipped as a duplicate.
 pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<'_, Db>) {
     for member in &mut group.members {
         member.message.history.in_doubt = member.won().and_then(|won| won.mark.clone());
     }
 }
 
-/// Looks for the claims in doubt. The doubt remains only if they are `Ours`: a handler has committed them.
+/// Looks up the in-doubt claims. The members stay marked only if the result is `Ours`, which means a handler committed.
 pub(super) async fn resolve<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -76,7 +76,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
     Ok(found)
 }
 
-/// Every message whose claim a handler has committed becomes a dead letter; the others come again.
+/// Dead-letters every message whose claim a handler committed, and retries the others.
 pub(super) async fn report_committed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,

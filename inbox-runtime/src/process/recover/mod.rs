@@ -42,7 +42,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
             conn.roll_back(*session).await;
             Err(message.refuse(match why {
                 Blocked::Undecodable(text) => Reply::Invalid(text.as_str().to_owned()),
-                // These three are left by a copy from another source.
+                // Only a copy from another source can cause these three.
                 Blocked::Parked => Reply::InProgress,
                 Blocked::DeadLetter | Blocked::Exhausted => Reply::Failed,
             }))

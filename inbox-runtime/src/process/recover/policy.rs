@@ -44,7 +44,7 @@ pub(super) enum Action {
     },
 }
 
-/// Decides what to do about a failure. The database's error takes precedence over what the handler made of it.
+/// Decides what to do about a failure. The database's error takes precedence over the handler's.
 pub(super) fn decide(facts: Facts) -> Action {
     let retry_if = |is_new, fault| {
         if is_new {

@@ -1,6 +1,6 @@
-//! A message is parked or dead-lettered in a transaction that wins its claim and deletes it again before COMMIT.
+//! Parking or dead-lettering a message happens in a transaction that wins its claim and deletes it before COMMIT.
 //!
-//! So it is never both that and processed, whatever other processes do with its copies.
+//! This ensures that the message is not also processed, even if other processes are handling copies of it.
 
 use inbox_core::Envelope;
 
@@ -11,7 +11,7 @@ use crate::process::handler::Registered;
 use crate::process::outcome::Retry;
 use crate::process::report::statement;
 
-/// Begins with the claim of a message whose own transaction was rolled back.
+/// Claims a message again after its own transaction was rolled back.
 pub(super) async fn reclaim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -24,7 +24,7 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// The transaction that has won the claim; `None` if the message was processed.
+/// Returns a transaction that holds the claim, or `None` if the message was already processed.
 pub(super) async fn try_claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     key: ClaimKey<'_>,

@@ -1,6 +1,6 @@
-//! The claim stage: begins the transaction by inserting (consumer, message id). A row that exists means "duplicate".
+//! The claim stage begins the transaction by inserting (consumer, message id). An existing row means a duplicate.
 //!
-//! A crash here rolls the claim back, and the redelivery claims anew.
+//! A crash here rolls the claim back, and the redelivery claims it again.
 
 use std::time::Instant;
 
@@ -28,7 +28,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
         conn.roll_back(session).await;
         return Err(Retry::InProgressElsewhere.into());
     }
-    // The claim comes first: other workers do not stop for a message that will not run anyway.
+    // Claim first, so that other workers do not stop for a message that will not run anyway.
     if start == Start::Suspect && group.claimed().any(|member| member.stored_copy().is_none()) {
         conn.roll_back(session).await;
         Box::pin(starts::count_exclusively(conn, group)).await?;
@@ -37,7 +37,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     if group.has_no_claim() {
         return Ok(session);
     }
-    // The claim may have waited out an outage. A client that has left by then may have paid another way.
+    // The claim may have waited out an outage. A client that has disconnected meanwhile may have paid another way.
     let first = &group.members[0].message;
     if first.is_request && first.is_revoked() {
         conn.roll_back(session).await;
@@ -58,7 +58,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// The claim that counts, for a handler whose steps are done. That attempt has begun, so no limit and no shutdown stops it.
+/// Makes the real claim after a handler's steps. The attempt has already begun, so limits and the shutdown are ignored.
 pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -80,7 +80,7 @@ pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// A copy holds no claim during a call, and its open start looks like a crash. The lease of its step tells.
+/// Returns `true` if a copy holds a step's lease. It has no claim during a call, so its open start looks like a crash.
 async fn is_in_a_call<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -94,7 +94,7 @@ async fn is_in_a_call<Db: InboxDatabase>(
     statement("reading the steps", steps.is_leased(conn.cx.settings.lease)).await
 }
 
-/// A transaction with a snapshot cannot change a row that was renewed since. Its lock takes the place of renewals.
+/// Locks the leased rows instead of renewing them, because a snapshot transaction cannot update a row that was renewed.
 async fn hold_leases<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
@@ -118,7 +118,7 @@ async fn wait_for_permit<Db: InboxDatabase>(
     let exclusive = cx.exclusive_among(group.handler.spec.mode);
     group.permit = group.permit.take().or_else(|| exclusive.try_shared());
     if group.permit.is_none() {
-        // The only worker waits for no other handler, just for a turn to write.
+        // A single worker only waits briefly for the write permit, so it keeps its connection.
         if cx.concurrency.get() > 1 {
             Box::pin(conn.release()).await;
         }
@@ -142,7 +142,8 @@ async fn insert_claims<Db: InboxDatabase>(
     let claimed = match conn.claimed_ahead.take() {
         Some((session, results)) => conn.check_claims(session, results).await,
         None => {
-            // A client hears at once that a copy is in work. The lock of a single writer says nothing of copies.
+            // A client should learn immediately that a copy is in flight. A single writer's lock does not indicate
+            // that.
             let is_awaited = group.members[0].message.is_request && Db::MAX_CONCURRENCY != Some(1);
             let begin = if is_awaited || start == Start::Suspect {
                 &group.handler.begin_impatient
@@ -153,7 +154,7 @@ async fn insert_claims<Db: InboxDatabase>(
             conn.begin(begin, &claims).await
         }
     };
-    // Each alone: in halves, the others would wait again and again for the one whose copy is in work elsewhere.
+    // Retry each alone. In halves, the others would repeatedly wait for the one that is in flight elsewhere.
     let (session, results) = claimed.map_err(|retry| {
         if group.is_single() {
             retry
@@ -165,7 +166,7 @@ async fn insert_claims<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// Returns what keeps a single message from its handler. This is checked after the claim, so that "duplicate" beats every limit.
+/// Returns the reason why a single message must not run. It is checked after the claim, so duplicates take precedence.
 fn blocked<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> Option<Blocked> {
     let (handler, member) = group.first();
     let is_exhausted = handler.attempts.forbid_another(member.earlier());
@@ -174,7 +175,7 @@ fn blocked<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> Option<Blocked> {
         .or(is_exhausted.then_some(Blocked::Exhausted))
 }
 
-/// Sends messages that have a past in the database off alone. Returns whether there were any.
+/// Makes messages with earlier attempts or a stored copy run alone. Returns `true` if there were any.
 fn single_out_known<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {

@@ -1,6 +1,6 @@
-//! The commit stage: claims and effects become durable together.
+//! The commit stage makes claims and effects durable together.
 //!
-//! After a crash here the claim of the redelivery tells whether they did. An unknown outcome is never acked.
+//! After a crash here, the redelivery's claim shows whether the commit succeeded. An unknown outcome is never acked.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -23,7 +23,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     group.reach(conn.cx, FailPoint::BeforeCommit);
     let next = group.reserve_next(conn, lookahead);
-    // What a relay has sent, no crash takes back. So it must see nothing that a crash could.
+    // A sent message cannot be recalled, so the relay must only see durable rows.
     let has_published = session.has_published();
     let may_defer =
         conn.may_defer_flush() && next.as_ref().is_some_and(|next| next.may_defer_flush);
@@ -33,7 +33,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
             fence.request(is_durable),
             next.as_ref().map(NextGroup::as_claims),
         );
-        // A COMMIT that hangs is given up, never cancelled: that could make it a success that was not replicated.
+        // A hanging COMMIT is abandoned, never canceled. Canceling could report success before it is replicated.
         let limit = conn.cx.settings.commit_timeout + conn.claim_time(claims.as_ref());
         tokio::time::timeout(limit, session.fence_and_commit(&request, claims.as_ref())).await
     };
@@ -56,7 +56,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
         (outcome, _) => {
             let failure = fence.failure::<Db>(&outcome);
-            // After any other answer, what is open on the session is not ours: it is closed.
+            // After any other outcome, the session's state is unknown, so it is closed.
             if matches!(outcome, CommitOutcome::Refused(_)) && !failure.spoils_session() {
                 conn.roll_back(session).await;
             }

@@ -1,7 +1,7 @@
-//! The fence stage: proves that the open transaction is still the one that made the claims. `Ok` from a handler does not.
+//! The fence stage proves that the open transaction is still the one that made the claims, which `Ok` does not.
 //!
-//! The database runs the proof right before COMMIT, which does not happen if it fails (`db/*/commit.rs`).
-//! Here is what has to be proven, and what each answer says about the handler.
+//! The database runs the check just before COMMIT, and does not commit if it fails (`db/*/commit.rs`). This file
+//! defines the check and explains its failures.
 
 use inbox_core::{Isolation, Response};
 use smallvec::SmallVec;
@@ -17,7 +17,7 @@ use crate::process::message::LeasedRow;
 
 pub(in crate::process) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
-    /// Of the stored messages that it marks as done, which proves that it still has them.
+    /// The leases of the stored messages. Marking those as done proves that the leases are still held.
     leases: Vec<Lease>,
     response: Option<&'a Response>,
     isolation: Isolation,
@@ -46,8 +46,8 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
     }
 }
 
-/// The rows that a transaction marks as done. Serializable ones would all conflict in the table's indexes, so they
-/// only hold their rows from the claim on, and leave the mark to the ack.
+/// Returns the rows that a transaction marks as done. Serializable transactions would all conflict on the table's
+/// indexes, so they only lock their rows, which the ack then marks.
 pub(in crate::process) fn done_rows<'g, Db: InboxDatabase>(
     group: &'g Group<'_, Db>,
 ) -> impl Iterator<Item = &'g LeasedRow> {
@@ -56,7 +56,7 @@ pub(in crate::process) fn done_rows<'g, Db: InboxDatabase>(
 }
 
 impl<'a> Fence<'a> {
-    /// The fence of one claim that has no past.
+    /// Creates the fence for a single claim without earlier attempts.
     pub(in crate::process) fn of_one<Db: InboxDatabase>(
         claim: ClaimKey<'a>,
         isolation: Isolation,
@@ -72,7 +72,6 @@ impl<'a> Fence<'a> {
         }
     }
 
-    /// What the database is asked to prove and commit.
     pub(in crate::process) fn request(&self, is_durable: bool) -> CommitRequest<'_> {
         CommitRequest {
             keys: &self.claims,
@@ -84,7 +83,7 @@ impl<'a> Fence<'a> {
         }
     }
 
-    /// Explains an answer by which nothing of ours was committed.
+    /// Explains an outcome in which the inbox committed nothing.
     pub(in crate::process) fn failure<Db: InboxDatabase>(
         &self,
         outcome: &CommitOutcome,

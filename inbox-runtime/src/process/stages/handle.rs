@@ -1,6 +1,6 @@
-//! The handle stage: decodes and calls the user's function, with a time limit and its panics caught.
+//! The handle stage decodes the message and calls the handler, with a timeout and with its panics caught.
 //!
-//! A crash here rolls back claim and effect together.
+//! A crash here rolls back the claim and the effect together.
 
 use inbox_core::__private::ErrorClass;
 use inbox_core::{Incoming, Response};
@@ -19,7 +19,7 @@ use crate::process::handler::Registered;
 use crate::process::outcome::Retry;
 use crate::process::suspended::Suspended;
 
-/// Returns the transaction with the work of every member that still has a claim in it. A handler with steps is `suspended`.
+/// Runs the handler for every claimed member, and returns the open transaction. `suspended` is a handler with steps.
 pub(in crate::process) async fn handle<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -60,7 +60,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
         }
         // It may be in the middle of a statement.
         Err(Unhandled::TimedOut | Unhandled::Aborted) => session.close().await,
-        // Rolled back first, so that its locks are free when the message comes again.
+        // Roll back before closing, so that the locks are released before the retry.
         Err(Unhandled::Failed(ref failure)) if failure.spoils_session() => {
             let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
         }
@@ -68,7 +68,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     }
     let spec = &group.handler.spec;
     Err(match handled {
-        // Each was rolled back to its savepoint and has left; only duplicates remain.
+        // Every handled member failed and was rolled back to its savepoint, so only duplicates remain.
         Ok(()) => Retry::Requeue.into(),
         Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
         Err(Unhandled::Undecodable(text)) => Abort::Failed(Failure::of_handler(text.as_str())),
@@ -118,7 +118,7 @@ async fn call_with_all<Db: InboxDatabase>(
     called.map(drop)
 }
 
-/// Soon after a failure each message has a savepoint, so that the next one that fails leaves the others alone.
+/// After a recent failure, each message gets a savepoint, so that another failure does not affect the others.
 async fn call_with_each<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<'_, Db>,
@@ -159,7 +159,7 @@ async fn call_with_each<Db: InboxDatabase>(
     Ok(())
 }
 
-/// Fails where a handler has left the transaction unusable.
+/// Fails if a handler has left the transaction unusable.
 async fn savepoint(
     statement: impl Future<Output = Result<(), sqlx::Error>>,
 ) -> Result<(), Unhandled> {
@@ -167,7 +167,6 @@ async fn savepoint(
     result.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
 }
 
-/// One call.
 async fn call<Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &Registered<Db>,

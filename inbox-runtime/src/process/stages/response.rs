@@ -1,6 +1,6 @@
-//! A client gets its handler's answer, and every copy of its request gets the same. Its message is alone in its group.
+//! Records a handler's response, so that every copy of a request gets the same one. A request is alone in its group.
 //!
-//! The commit writes the answer into the claim. So after a crash there are both, or neither.
+//! The commit writes the response into the claim, so a crash leaves both or neither.
 
 use inbox_core::{Reply, Response};
 
@@ -14,7 +14,7 @@ use crate::process::report::statement;
 
 const NO_CONTENT: u16 = 204;
 
-/// Keeps what the handler returned for the commit.
+/// Saves the handler's response for the commit.
 pub(super) fn note(message: &mut Message<'_>, result: Option<Response>) -> Result<(), Failure> {
     if !message.is_request {
         return Ok(());
@@ -34,7 +34,7 @@ pub(super) fn noted<'g, Db: InboxDatabase>(group: &'g Group<'_, Db>) -> Option<&
     }
 }
 
-/// Reads the first answer for a duplicate.
+/// Reads the original response for a duplicate.
 pub(super) async fn recall<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,

@@ -1,4 +1,4 @@
-//! Duplicates are skipped, after a look at the claim that exists: is it there, and is it of the same payload?
+//! Skips duplicates, after verifying that the claim exists and comparing its payload hash.
 
 use inbox_core::PayloadHash;
 
@@ -34,7 +34,7 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     };
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_with(session, results);
-    // The original may not be durable yet. A message that is not fresh may go on to another session, so it cannot wait.
+    // The original may not be durable yet. A retried message can move to another session, so flush now.
     conn.note_unflushed();
     if !group.is_fresh && !conn.flush().await {
         return Err(Retry::Infrastructure(None).into());
@@ -46,7 +46,7 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     Ok(Finished::Duplicate)
 }
 
-/// Looks at the duplicates among new messages, before a handler can change the session.
+/// Checks the duplicates in a group that also has new messages, before a handler can change the session.
 pub(super) async fn compare_duplicates<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<'_, Db>,

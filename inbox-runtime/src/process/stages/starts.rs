@@ -1,7 +1,7 @@
-//! A message that kills its process cannot count its failure, so a redelivery counts its start beforehand.
+//! A message that kills its process cannot record its failure, so a redelivery records its start beforehand.
 //!
-//! A start that never ended makes the message a suspect, and so does its last attempt. A suspect runs exclusively: if
-//! the process dies again, no neighbour is blamed. A redelivery is always alone in its group.
+//! A message is a suspect if an earlier start never ended, or if this is its last attempt. A suspect runs exclusively,
+//! so that no other message is blamed if the process dies again. A redelivery is always alone in its group.
 
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::InboxDatabase;
@@ -10,13 +10,13 @@ use crate::process::group::Group;
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{infrastructure, statement};
 
-/// After so many the next pass takes the open start as its own.
+/// After this many failed tries, the next pass reuses the open start.
 const MAX_END_TRIES: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     Ordinary,
-    /// Not counted yet: that is for [`count_exclusively`].
+    /// The start is not counted until [`count_exclusively`].
     Suspect,
 }
 
@@ -61,7 +61,7 @@ async fn write<Db: InboxDatabase>(
     let counted = limited(STATEMENT_LIMIT, what, counting)
         .await
         .map_err(|error| {
-            // It may be counted all the same, and must be ended: a network that flaps is no crash.
+            // The start may have been recorded anyway, and must be ended so that it is not mistaken for a crash.
             member.message.history.has_open_start = !Db::is_known_rollback(&error);
             infrastructure(what, &error)
         })?;
@@ -74,7 +74,7 @@ async fn write<Db: InboxDatabase>(
     Ok(Start::Ordinary)
 }
 
-/// The process has survived the pass: its start no longer counts. Against a duplicate nothing counts any more.
+/// Removes the recorded start, because the process survived the pass. For a duplicate, removes all counts.
 pub(in crate::process) async fn end<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -91,7 +91,7 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
     if !(history.has_open_start || (is_duplicate && history.has_counts)) {
         return;
     }
-    // This waits out an outage. The delivery may not survive that, and then nobody else knows of the start.
+    // Wait out an outage. The delivery may be revoked meanwhile, and no other process knows about the start.
     for _ in 0..MAX_END_TRIES {
         let Ok(mut session) = conn.session_despite_shutdown().await else {
             return;
