@@ -46,7 +46,7 @@ struct Settler {
 
 #[derive(Default)]
 struct Unacked {
-    /// By the number of the token.
+    /// Keyed by token number.
     delivered: HashMap<u64, Timestamp>,
     nacked: BTreeSet<Timestamp>,
 }
@@ -61,7 +61,8 @@ impl Ticker {
         let at = again.or_else(|| self.cursor.take(now))?;
         let token = next_token();
         unacked.delivered.insert(token.number(), at);
-        // A tick from before the start may be what ended the last process, and then its start must be counted.
+        // An old tick may have crashed the previous process. Marking it as redelivered makes the runtime record its
+        // start.
         let is_redelivered = again.is_some() || at <= self.opened_at;
         Some(
             Delivery::new(message::envelope(&self.cursor.name, at), token)
@@ -128,7 +129,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_prefetch_holds_and_a_nacked_tick_is_redelivered() {
-        // Opened between the first two ticks that there ever were.
+        // Open between the first two ticks after the Unix epoch.
         let opened_at = "1970-01-01T01:30Z".parse().unwrap();
         let schedule = Schedule::new("@hourly", "UTC").unwrap();
         let cursor = Cursor::new("settle".into(), schedule, Duration::MAX, opened_at);

@@ -1,4 +1,4 @@
-//! Which tick is due, by a clock that may jump.
+//! Tracks which tick is due, even if the clock jumps.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use jiff::Timestamp;
 
 use super::schedule::Schedule;
 
-/// Timers stand still while a machine sleeps, and do not follow a clock that is set.
+/// Limits each sleep, because timers pause while the machine is suspended and ignore clock changes.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// A place in a schedule.
+/// A position in a schedule.
 pub(super) struct Cursor {
     pub(super) name: String,
     schedule: Schedule,
     catch_up: Duration,
-    /// The ticks up to here were taken or skipped.
+    /// All ticks up to this time were taken or skipped.
     passed: Timestamp,
-    /// The first one after that.
+    /// The first tick after `passed`.
     next: Option<Timestamp>,
 }
 
 impl Cursor {
-    /// Starts `catch_up` before `now`: only the claims know which of those ticks were missed.
+    /// Starts at `catch_up` before `now`, because only the claims show which of those ticks were missed.
     pub(super) fn new(
         name: String,
         schedule: Schedule,
@@ -43,7 +43,7 @@ impl Cursor {
     pub(super) fn take(&mut self, now: Timestamp) -> Option<Timestamp> {
         let horizon = self.horizon(now);
         if now < self.passed {
-            // The clock was set back. Waiting for it could take years, and a tick that comes again is a duplicate.
+            // The clock was set back. Waiting for it could take years, and repeated ticks are only duplicates.
             self.move_to(horizon);
         } else if let Some(missed) = self.next.filter(|next| *next <= horizon) {
             tracing::warn!(
@@ -51,8 +51,8 @@ impl Cursor {
                 from = %missed,
                 until = %horizon,
                 catch_up = ?self.catch_up,
-                "this instance skips ticks that are too old: it was held up, or its clock jumped; raise `catch_up` if they \
-                 should run however late"
+                "skipping ticks that are too old, because this instance was delayed or its clock jumped; raise \
+                 `catch_up` to run late ticks"
             );
             self.move_to(horizon);
         }
@@ -61,7 +61,7 @@ impl Cursor {
         Some(due)
     }
 
-    /// How long to wait before the next look at the clock.
+    /// Returns how long to wait before checking the clock again.
     pub(super) fn wait(&self, now: Timestamp) -> Duration {
         let left = self
             .next
@@ -69,7 +69,7 @@ impl Cursor {
         left.unwrap_or(MAX_WAIT).min(MAX_WAIT)
     }
 
-    /// The ticks up to here are too old.
+    /// Returns the time up to which ticks are too old to send.
     fn horizon(&self, now: Timestamp) -> Timestamp {
         now.checked_sub(self.catch_up)
             .unwrap_or(Timestamp::UNIX_EPOCH)

@@ -1,4 +1,4 @@
-//! A tick as a message.
+//! Converts between ticks and envelopes.
 
 use std::time::SystemTime;
 
@@ -6,29 +6,52 @@ use inbox_core::{DecodeError, Envelope, Incoming, MAX_ID_BYTES, Message};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// The most bytes of a schedule's name that leave room for the time in an id.
+/// The longest schedule name that leaves room for the time in a message id.
 pub(super) const MAX_NAME_BYTES: usize = MAX_ID_BYTES - "@2026-12-24T02:00:30Z".len();
 
-/// The message of a [`Cron`](crate::brokers::Cron) source.
+/// The message that a [`Cron`](crate::brokers::Cron) source sends for each scheduled time.
 ///
-/// | in the envelope | value |
+/// | Envelope field | Example |
 /// |---|---|
-/// | id | `settle@2026-12-24T02:00Z`: in UTC, and with seconds only where they are not zero |
+/// | id | `settle@2026-12-24T02:00Z` (in UTC, with seconds only if they are not zero) |
 /// | type and key | `settle` |
 /// | payload | `{"at":"2026-12-24T02:00:00Z","name":"settle"}` |
 ///
-/// A type of your own can be decoded from that payload instead, with the time of the date crate that you use.
+/// To get the time as a type from your date and time crate, deserialize the payload into your own struct instead.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::brokers::Tick;
+/// use inbox_runtime::{HandlerError, Tx, inbox_handler};
+///
+/// #[inbox_handler(consumer = "settlement", from = "nightly")]
+/// async fn settle(tick: Tick, tx: &mut Tx<sqlx::Postgres>) -> Result<(), HandlerError> {
+///     println!("settling the payments up to {:?}", tick.at);
+///     sqlx::query("CALL settle_payments()").execute(tx).await?;
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tick {
     /// The name of the schedule.
     pub name: String,
-    /// When it was due. Use this instead of the current time: a tick may be caught up, retried or replayed much later.
+    /// The scheduled time. Use this instead of the current time, because a tick may be caught up, retried or replayed
+    /// much later.
     pub at: SystemTime,
 }
 
 impl Tick {
-    /// A tick with which a test calls its handler.
+    /// Creates a tick, so that a test can call a handler directly.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Tick;
+    /// let tick = Tick::new("settle", std::time::SystemTime::now());
+    /// ```
     #[must_use]
     pub fn new(name: impl Into<String>, at: SystemTime) -> Self {
         Self {
@@ -47,13 +70,13 @@ impl Message for Tick {
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
         Self::read(&Value::decode(incoming)?).ok_or_else(|| {
             DecodeError::new(
-                "the message is not a tick; name the handler's `Cron` source with `from`",
+                "the message is not a tick; set the handler's `from` to the name of its `Cron` source",
             )
         })
     }
 }
 
-/// Instances of all versions must make the same id and the same bytes of a tick, so neither form may change.
+/// All versions of this crate must produce the same id and payload for a tick, so neither format may change.
 pub(super) fn envelope(name: &str, at: Timestamp) -> Envelope {
     let form = match at.as_second() % 60 {
         0 => "%Y-%m-%dT%H:%MZ",

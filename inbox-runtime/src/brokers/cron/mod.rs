@@ -1,4 +1,4 @@
-//! The clock as a source: every instance sends every tick of a schedule, and the claim lets one process it.
+//! The cron source. Every instance sends every tick, and the claim ensures that only one of them processes it.
 
 mod assignment;
 mod cursor;

@@ -1,4 +1,4 @@
-//! The instants that a cron expression means in a time zone.
+//! Evaluates a cron expression in a time zone.
 
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
@@ -10,11 +10,11 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// `Err`: all that is wrong with the two.
+    /// Parses the expression and the time zone, and reports the errors of both.
     pub(super) fn new(expression: &str, zone: &str) -> Result<Self, Vec<String>> {
         let zone = TimeZoneDatabase::bundled().get(zone).map_err(|_| {
             format!(
-                "the time zone {zone:?} is unknown; give its IANA name, such as \"Europe/Berlin\""
+                "the time zone {zone:?} is unknown; use an IANA name, such as \"Europe/Berlin\""
             )
         });
         match (parse(expression), zone) {
@@ -23,7 +23,7 @@ impl Schedule {
         }
     }
 
-    /// The first tick after `time`. Ticks are at whole seconds.
+    /// Returns the first tick after `time`. Ticks fall on whole seconds.
     pub(super) fn after(&self, time: Timestamp) -> Option<Timestamp> {
         let local = time.to_zoned_datetime(self.zone.clone());
         let next = self.expression.find_next_occurrence(&local, false).ok()?;
@@ -35,12 +35,13 @@ fn parse(text: &str) -> Result<croner::Cron, String> {
     let parser = CronParser::builder()
         .seconds(Seconds::Optional)
         .year(Year::Disallowed)
-        // `30 2,14 * * *` ticks twice a day, also on the days when clocks are changed.
+        // Makes `30 2,14 * * *` tick twice a day, even when daylight saving time starts or ends.
         .fixed_time_rule(FixedTimeRule::NoWildcard)
         .build();
     let expression = parser.parse(text).map_err(|error| {
         format!(
-            "{text:?} is not a cron expression ({}); give minute, hour, day, month and weekday, such as \"0 2 * * *\"",
+            "{text:?} is not a cron expression ({}); specify the minute, hour, day, month and weekday, \
+             as in \"0 2 * * *\"",
             error.to_string().trim_end_matches('.')
         )
     })?;
@@ -48,7 +49,7 @@ fn parse(text: &str) -> Result<croner::Cron, String> {
     match expression.find_next_occurrence(&start, true) {
         Ok(_) => Ok(expression),
         Err(_) => Err(format!(
-            "the cron expression {text:?} never ticks; give a day that its month has, or `L` for the last one"
+            "the cron expression {text:?} never ticks; use a day that exists in the month, or `L` for the last day"
         )),
     }
 }
@@ -59,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    /// Berlin skips its hour from 02:00 on 29 March 2026, and repeats it on 25 October; both at 01:00 UTC.
+    /// Berlin skips the hour from 02:00 on March 29, 2026, and repeats it on October 25. Both happen at 01:00 UTC.
     #[test]
     fn a_time_of_day_ticks_once_and_an_interval_goes_on_when_clocks_are_changed() {
         let (spring, autumn) = ("2026-03-29T00:00:00.5Z", "2026-10-25T00:00:00.5Z");

@@ -42,7 +42,8 @@ const ACK: &str = "+ACK";
 
 /// Starts consuming, and sets `was_lost` if the assignment ends with an error.
 ///
-/// If `was_lost` is already set, a message that the client cannot read may be the cause. Such messages are delivered first.
+/// If `was_lost` is already set, the cause may be a message that the client cannot parse. Such messages are delivered
+/// first.
 pub(super) async fn open(
     connection: Connection,
     id: ConsumerId,
@@ -57,7 +58,7 @@ pub(super) async fn open(
     }
     let recovered_replies = recovered.iter().map(|one| one.reply.clone()).collect();
     let client = &connection.client;
-    let failed = |error| SourceError::new(format!("nothing can be received from NATS ({error})"));
+    let failed = |error| SourceError::new(format!("failed to subscribe to NATS: {error}"));
     let inbox = client.new_inbox();
     let subscriber = client.subscribe(inbox.clone()).await.map_err(failed)?;
     let sentinel = client.subscribe(client.new_inbox()).await.map_err(failed)?;
@@ -95,7 +96,7 @@ struct Consumer {
     connection: Connection,
     id: ConsumerId,
     info: ConsumerInfo,
-    /// The reply subject of all pull requests. With one subject for each, concurrent requests would reorder messages.
+    /// The reply subject of all pull requests. Separate subjects would let concurrent requests reorder messages.
     inbox: String,
     /// While a pull request is open, another is sent only for at least this many messages.
     min_request: usize,
@@ -164,7 +165,7 @@ impl Consumer {
         format!("lost the {}: {cause}{last_error}", self.id)
     }
 
-    /// Ends the assignment when the connection closes, which ends `sentinel`, or when the consumer changes.
+    /// Ends the assignment when the consumer changes, or when the connection closes and `sentinel` ends.
     ///
     /// New settings may lose messages, and a recreated consumer would apply our acks to other messages.
     async fn watch(self: Arc<Self>, sentinel: Subscriber) {
@@ -173,7 +174,7 @@ impl Consumer {
                 sleep(self.info.ack_wait().max(MIN_WATCH_INTERVAL)).await;
                 match self.connection.consumer_info(&self.id).await {
                     Ok(now) if !self.info.is_unchanged(&now) => {
-                        return "it was changed or made again";
+                        return "it was changed or recreated";
                     }
                     Err(error) if error.is(ApiError::NO_CONSUMER) => return "it was deleted",
                     _ => {}
@@ -187,7 +188,7 @@ impl Consumer {
         self.state.fail(self.lost(cause));
     }
 
-    /// Waits for one message or status, and also takes all that arrived with it.
+    /// Waits for one message or status, then takes any others that have already arrived.
     async fn receive(
         &self,
         subscription: &mut Subscription,
@@ -200,7 +201,9 @@ impl Consumer {
             }
             let first = timeout(SILENCE, subscription.subscriber.next()).await;
             let first = first.map_err(|_| {
-                format!("the server was silent for {SILENCE:?}; is the consumer still there?")
+                format!(
+                    "the server was silent for {SILENCE:?}; check that the consumer still exists"
+                )
             })?;
             first.ok_or_else(|| CONNECTION_LOST.to_owned())
         };
@@ -255,8 +258,8 @@ impl Consumer {
                 consumer = %self.id.name,
                 sequence = delivered.sequence,
                 deliveries = delivered.times,
-                "this is the last delivery of a message: if it ends without an ack, the server never delivers it again; \
-                 raise `max_deliver` of the consumer, or make it unlimited"
+                "this is the message's last delivery, so the server will not redeliver it if it is not acked; raise \
+                 the consumer's `max_deliver`, or make it unlimited"
             );
         }
         let headers = message.headers.as_ref().map(message::read);
@@ -281,7 +284,9 @@ impl Consumer {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) if !self.is_disconnected() => {
                 Err(SettleError::Failed(match error.kind() {
-                    RequestErrorKind::NoResponders => format!("the {} is gone", self.id).into(),
+                    RequestErrorKind::NoResponders => {
+                        format!("the {} no longer exists", self.id).into()
+                    }
                     _ => error.into(),
                 }))
             }
@@ -291,8 +296,8 @@ impl Consumer {
 
     /// Unsubscribes, and nacks the messages that still arrive.
     ///
-    /// The server serves open pull requests even if nobody listens, and those messages wait for their `ack_wait`. So all
-    /// nacks are blocked until the server has forgotten our requests.
+    /// The server serves open pull requests even without a subscriber, and those messages then wait for `ack_wait`. To
+    /// prevent that, all nacks are blocked until the server has dropped our requests.
     async fn drain(&self) -> Option<()> {
         let _blocked = self.nacks.write().await;
         let subscriber = &mut self.subscription.lock().await.subscriber;
@@ -310,7 +315,7 @@ impl Consumer {
         }
         subscriber.drain().await.ok()?;
         arrived.extend(subscriber.collect::<Vec<_>>().await);
-        // This request makes the server forget pull requests that have no listener.
+        // This request makes the server drop pull requests that have no subscriber.
         let _ = self.connection.consumer_info(&self.id).await;
         for message in arrived {
             if let Some((reply, _)) = ack_subject(&message) {
@@ -327,9 +332,9 @@ fn ack_subject(message: &Message) -> Option<(Subject, Delivered)> {
     Some((reply.clone(), Delivered::read(reply)?))
 }
 
-/// Returns `true` if a record only says that others were removed, by the server (ADR-43) or from a key-value bucket (ADR-8).
+/// Returns `true` if a record only marks a removal by the server (ADR-43) or from a key-value bucket (ADR-8).
 ///
-/// A record with a payload or an id is a producer's message, whatever headers were copied to it.
+/// A record with a payload or an id is a producer's message, even if marker headers were copied to it.
 fn is_marker(record: &Message) -> bool {
     let header = |name: &str| Some(record.headers.as_ref()?.get(name)?.as_str());
     record.payload.is_empty()
@@ -341,7 +346,7 @@ fn is_marker(record: &Message) -> bool {
 /// Returns the number of requested messages that will not arrive, or an error if the status ends the assignment.
 fn expired(status: StatusCode, message: &Message) -> Result<usize, String> {
     let description = message.description.as_deref();
-    let description = description.unwrap_or("no reason is given");
+    let description = description.unwrap_or("no reason given");
     let headers = message.headers.as_ref();
     let pending = headers.and_then(|headers| headers.get("Nats-Pending-Messages"));
     let pending = pending.and_then(|pending| pending.as_str().parse().ok());
@@ -350,10 +355,11 @@ fn expired(status: StatusCode, message: &Message) -> Result<usize, String> {
         (100, _) => Ok(0),
         (404 | 408, Some(pending)) => Ok(pending),
         (409, Some(pending)) if description == "Batch Completed" => Ok(pending),
-        (503, _) => {
-            Err("nobody serves it any more; was it deleted, or is JetStream down?".to_owned())
-        }
-        (status, _) => Err(format!("the server says {status} {description}")),
+        (503, _) => Err(
+            "no server responds for it; check that it exists and that JetStream is running"
+                .to_owned(),
+        ),
+        (status, _) => Err(format!("the server returned {status} {description}")),
     }
 }
 

@@ -17,10 +17,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// An address that always refuses connections.
 const NOWHERE: &str = "nats://127.0.0.1:0";
 
-/// A NATS server (or cluster) with JetStream and how to connect to it; makes sources and publishers.
+/// The connection settings for a NATS server or cluster with JetStream.
 ///
-/// Each open source has a connection of its own, and so has each publisher. The feature `nats-tls` lets them be
-/// encrypted.
+/// Create a source with [`consumer`](Self::consumer) and a publisher with [`publisher`](Self::publisher). Each open
+/// source and each publisher uses its own connection. TLS requires the `nats-tls` feature.
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
@@ -39,18 +41,40 @@ pub struct Nats {
 }
 
 impl Nats {
-    /// The server at `nats://user:password@host:port`, or several of one cluster with `,` between them. With `tls` in
-    /// place of `nats` an unencrypted connection is refused.
+    /// Creates the settings for the server at `url`, which has the form `nats://user:password@host:port`.
     ///
-    /// Nothing is parsed or connected here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the
-    /// source. What has a meaning in a URL is escaped in user and password (`%40` for `@`). A user without a password is
-    /// taken for a token, as NATS has it. Of several servers, the first that has them says user and password for all.
-    /// An [`Endpoint`] takes credentials without escaping.
+    /// Separate the servers of a cluster with commas. The credentials of the first URL that has any are used for all of
+    /// them. Use the `tls://` scheme to require encryption.
+    ///
+    /// Percent-encode special characters in the user and password (`%40` for `@`), or pass an [`Endpoint`], which takes
+    /// them unescaped. A user without a password is treated as a token.
+    ///
+    /// This does not parse the URL or connect. An invalid URL is reported by
+    /// [`InboxBuilder::build`](crate::InboxBuilder::build).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Nats;
+    /// let broker = Nats::new("nats://shop:secret@nats-1:4222,nats://nats-2:4222");
+    /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(url.into()))
     }
 
-    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    /// Creates settings that call `provider` for the address and credentials before each connection.
+    ///
+    /// Use this to rotate credentials without a restart. See [`Endpoint`] for details.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Nats};
+    /// let broker = Nats::from_provider(|| async {
+    ///     let token = std::fs::read_to_string("/run/secrets/nats-token")?;
+    ///     Ok(Endpoint::new("nats://nats.internal:4222").token(token.trim()))
+    /// });
+    /// ```
     pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
@@ -66,22 +90,37 @@ impl Nats {
         }
     }
 
-    /// The name under which the server lists the connections.
+    /// Sets the name under which the server lists this client's connections. By default, they have no name.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Nats;
+    /// let broker = Nats::new("nats://localhost").connection_name("billing");
+    /// ```
     #[must_use]
     pub fn connection_name(mut self, name: impl Into<String>) -> Self {
         self.connection_name = Some(name.into());
         self
     }
 
-    /// The JetStream domain that has the streams, where it is not the one of the server that is connected to (a leaf
-    /// node of a hub).
+    /// Sets the JetStream domain that holds the streams. Defaults to the domain of the connected server.
+    ///
+    /// Set this when you connect to a leaf node and the streams are on the hub, for example.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Nats;
+    /// let broker = Nats::new("nats://localhost").domain("hub");
+    /// ```
     #[must_use]
     pub fn domain(mut self, domain: impl Into<String>) -> Self {
         self.domain = Some(domain.into());
         self
     }
 
-    /// All that decides which stream a name means.
+    /// Returns the settings that determine which stream a name refers to.
     pub(super) fn account(&self) -> impl Hash {
         (&self.locator, &self.domain)
     }
@@ -93,7 +132,7 @@ impl Nats {
             && !is_name(domain)
         {
             problems.push(format!(
-                "`{domain}` cannot be the name of a JetStream domain: change it in `Nats::domain`"
+                "`{domain}` is not a valid JetStream domain name; change it in `Nats::domain`"
             ));
         }
         problems
@@ -103,7 +142,7 @@ impl Nats {
         const FORM: &str = "write it as `nats://user:password@host:port`";
         let address = |url: &str| {
             let wrong = |why: &str, remedy: &str| {
-                format!("the NATS url {} {why}: {remedy}", redacted(urls))
+                format!("the NATS URL {} {why}; {remedy}", redacted(urls))
             };
             // The parser's error could contain the password.
             let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
@@ -112,14 +151,14 @@ impl Nats {
                 "tls" if cfg!(feature = "nats-tls") => {}
                 "tls" => {
                     return Err(wrong(
-                        "asks for encryption",
-                        "switch the feature `nats-tls` of inbox-runtime on",
+                        "requires TLS",
+                        "enable the `nats-tls` feature of inbox-runtime",
                     ));
                 }
-                _ => return Err(wrong("is for web sockets, which are not supported", FORM)),
+                _ => return Err(wrong("uses WebSockets, which are not supported", FORM)),
             }
             if address.host().is_empty() {
-                return Err(wrong("names no host", FORM));
+                return Err(wrong("has no host", FORM));
             }
             Ok(address)
         };
@@ -159,7 +198,7 @@ impl Nats {
             // into an error.
             options = options.add_root_certificates("".into());
         }
-        // The client itself does not look for them in the URL.
+        // The client ignores credentials in the URL.
         options = match endpoint
             .credentials
             .or_else(|| Self::url_credentials(&addresses))
@@ -176,11 +215,11 @@ impl Nats {
             .connect(addresses)
             .await
             .map_err(|error| SourceError::new(Self::connect_error(&shown, error.kind(), &error)))?;
-        // A silent reconnect would send stale acks and pull requests. With no server to go to, the client ends instead.
-        client
-            .set_server_pool(NOWHERE)
-            .await
-            .map_err(|error| SourceError::new(format!("NATS at {shown} was lost ({error})")))?;
+        // An automatic reconnect would send stale acks and pull requests. Without a reachable server, the client closes
+        // instead.
+        client.set_server_pool(NOWHERE).await.map_err(|error| {
+            SourceError::new(format!("lost the connection to NATS at {shown}: {error}"))
+        })?;
         Ok(Connection::new(client, self.domain.as_deref(), last_error))
     }
 
@@ -188,23 +227,21 @@ impl Nats {
     fn connect_error(shown: &str, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
         let remedy = match kind {
             ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-                "check user and password, or the token, given to `Nats`"
+                "check the user and password, or the token, passed to `Nats`"
             }
             ConnectErrorKind::Tls if cfg!(feature = "nats-tls") => {
-                "check the server's certificate, and that it speaks TLS on this port"
+                "check the server's certificate, and that it uses TLS on this port"
             }
             ConnectErrorKind::Tls => {
-                "it wants encryption: switch the feature `nats-tls` of inbox-runtime on"
+                "the server requires TLS, so enable the `nats-tls` feature of inbox-runtime"
             }
-            _ => {
-                "check that the server runs, and host and port in the url given to `Nats::new` or by the provider"
-            }
+            _ => "check that the server is running, and that the URL has the right host and port",
         };
-        format!("NATS at {shown} cannot be connected to ({error}): {remedy}")
+        format!("failed to connect to NATS at {shown} ({error}); {remedy}")
     }
 }
 
-/// The client logs the addresses that it tries.
+/// Removes the credentials, because the client logs the addresses that it tries.
 fn without_login(address: ServerAddr) -> Option<ServerAddr> {
     let mut url = address.into_inner();
     url.set_password(None).and(url.set_username("")).ok()?;
@@ -215,7 +252,7 @@ fn unescaped(part: &str) -> String {
     percent_decode_str(part).decode_utf8_lossy().into_owned()
 }
 
-/// Whether it can be a token of a subject: a name of a stream, a consumer or a domain.
+/// Returns `true` if `name` is a valid stream, consumer or domain name, which must be a single subject token.
 pub(super) fn is_name(name: &str) -> bool {
     !name.is_empty()
         && !name.contains(['.', '*', '>', '/', '\\'])
@@ -229,10 +266,10 @@ mod tests {
     #[test]
     fn wrong_urls_are_named_without_their_password() {
         for (url, says) in [
-            ("", "names no host"),
+            ("", "has no host"),
             ("nats://u:secret@h:port", "cannot be parsed"),
             ("http://u:secret@h", "cannot be parsed"),
-            ("ws://u:secret@h", "web sockets"),
+            ("ws://u:secret@h", "uses WebSockets"),
             ("nats://h,nats://u:secret@h:port", "***@h:port`"),
         ] {
             let problems = Nats::new(url).problems();
@@ -299,9 +336,9 @@ mod tests {
         };
         let said = error.to_string();
         let built = if cfg!(feature = "nats-tls") {
-            "cannot be connected to"
+            "failed to connect to NATS"
         } else {
-            "feature `nats-tls`"
+            "`nats-tls` feature"
         };
         assert!(said.contains(built), "{said}");
         server.await.unwrap();

@@ -1,4 +1,4 @@
-//! A connection to NATS, and JetStream's JSON API over it.
+//! A NATS connection, and requests to JetStream's JSON API.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -18,14 +18,14 @@ pub(super) struct Connection {
     prefix: String,
 }
 
-/// The server's latest `-ERR`, such as a missing permission. It names no request, so it is appended to whatever fails.
+/// The server's latest `-ERR`, such as a missing permission. It names no request, so it is appended to later errors.
 #[derive(Clone, Default)]
 pub(super) struct LastError(Arc<Mutex<String>>);
 
 impl LastError {
     pub(super) fn record(&self, event: &Event) {
         if let Event::ServerError(error) = event {
-            *lock(&self.0) = format!(" (the server says: {error})");
+            *lock(&self.0) = format!(" (server error: {error})");
         }
     }
 }
@@ -44,7 +44,7 @@ pub(super) struct ConsumerId {
 }
 
 impl ConsumerId {
-    /// As it stands in subjects.
+    /// Returns `STREAM.CONSUMER`, the form used in API subjects.
     pub(super) fn path(&self) -> String {
         format!("{}.{}", self.stream, self.name)
     }
@@ -64,9 +64,9 @@ impl fmt::Display for ConsumerId {
 pub(super) enum ApiError {
     #[error("{description}")]
     Rejected { code: u64, description: String },
-    #[error("JetStream does not answer: is it switched on there, for this account and domain?")]
+    #[error("JetStream is not responding; check that it is enabled for this account and domain")]
     NoJetStream,
-    /// No answer, or none that can be read.
+    /// The response is missing or cannot be parsed.
     #[error("{0}")]
     Failed(BoxError),
 }
@@ -137,7 +137,7 @@ pub(super) fn read(payload: &[u8]) -> Result<Value, ApiError> {
             let description = error.get("description").and_then(Value::as_str);
             Err(ApiError::Rejected {
                 code: error.get("err_code").and_then(Value::as_u64).unwrap_or(0),
-                description: description.unwrap_or("no reason is given").to_owned(),
+                description: description.unwrap_or("no reason given").to_owned(),
             })
         }
     }

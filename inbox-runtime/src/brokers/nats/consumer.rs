@@ -1,4 +1,4 @@
-//! A consumer and its stream as the server has them, and the settings that would lose messages.
+//! The server's configuration of a consumer and its stream, and checks for settings that would lose messages.
 
 use std::time::Duration;
 
@@ -31,12 +31,12 @@ impl ConsumerInfo {
         Self { created, ..self }
     }
 
-    /// Whether a later `CONSUMER.INFO` describes the same consumer with the same settings.
+    /// Returns `true` if a later `CONSUMER.INFO` describes the same consumer with the same settings.
     pub(super) fn is_unchanged(&self, consumer: &Value) -> bool {
         consumer["created"] == self.created && consumer["config"] == self.consumer
     }
 
-    /// The shortest time for which the server waits for an ack; `backoff` overrides `ack_wait`.
+    /// Returns the shortest time that the server waits for an ack. `backoff` overrides `ack_wait`.
     pub(super) fn ack_wait(&self) -> Duration {
         let backoff = self.consumer["backoff"].as_array();
         let backoff = backoff.into_iter().flatten().filter_map(duration);
@@ -70,7 +70,7 @@ impl ConsumerInfo {
             // Each nack would use up a delivery, so retries wait in memory or are parked.
             capabilities.max_delay = None;
         }
-        // WorkQueue and Interest streams delete what is acked, so they cannot be replayed.
+        // WorkQueue and Interest streams delete acked messages, so they cannot be replayed.
         if self.stream["retention"] == "limits" {
             let kept = duration(&self.stream["max_age"]).unwrap_or(Duration::MAX);
             let replayed = redelivery_window.unwrap_or(Duration::MAX);
@@ -86,7 +86,7 @@ impl ConsumerInfo {
         capabilities
     }
 
-    /// The settings by which the stream's owner lets it drop messages early, processed or not.
+    /// Returns the stream settings that can drop unprocessed messages.
     pub(super) fn lossy_settings(&self) -> Vec<&'static str> {
         let stream = &self.stream;
         let drops_old = stream["discard"] != "new";
@@ -105,29 +105,29 @@ impl ConsumerInfo {
         .collect()
     }
 
-    /// When the server forgets what the consumer has acked, if ever.
+    /// Describes when the server would forget the consumer's acks, if ever.
     pub(super) fn loses_position(&self) -> Option<String> {
         if let Some(idle) = duration(&self.consumer["inactive_threshold"]) {
             return Some(format!(
-                "when nobody asks it for {idle:?} (`inactive_threshold`, its own or in the stream's `limits`)"
+                "when it is idle for {idle:?} (`inactive_threshold`, set on the consumer or in the stream's limits)"
             ));
         }
         (self.consumer["mem_storage"] == true && self.stream["storage"] != "memory")
             .then(|| "when all its servers restart (`mem_storage`)".to_owned())
     }
 
-    /// The setting by which a consumer that is made anew misses what its predecessor had left.
+    /// Returns the setting that would make a recreated consumer skip unprocessed messages.
     fn skip_setting(&self) -> Option<String> {
         match self.consumer["deliver_policy"].as_str() {
             Some(policy @ ("new" | "last" | "last_per_subject")) => {
-                Some(format!("its `deliver_policy` {policy}"))
+                Some(format!("its `deliver_policy` is `{policy}`"))
             }
             _ => (self.stream["retention"] == "interest")
-                .then(|| "the stream's `retention` interest".to_owned()),
+                .then(|| "the stream's `retention` is `interest`".to_owned()),
         }
     }
 
-    /// Settings under which messages would be lost or not be delivered.
+    /// Describes the settings that would lose messages or prevent their delivery.
     pub(super) fn problems(
         &self,
         name: &str,
@@ -139,14 +139,14 @@ impl ConsumerInfo {
         let mut wrong = |what: String| problems.push(format!("the consumer `{name}` {what}"));
         if consumer["deliver_subject"].is_string() {
             wrong(
-                "is a push consumer (`deliver_subject`), which sends without being asked: make a pull consumer, or let the \
-                 source make it with `.declare(ConsumerDeclaration::new())` under another name"
+                "is a push consumer (`deliver_subject`); create a pull consumer, or choose another name and let the \
+                 source create it with `.declare(ConsumerDeclaration::new())`"
                     .to_owned(),
             );
         }
         if !consumer["durable_name"].is_string() {
             wrong(
-                "is not durable, so the server forgets what was acked when nobody asks it for a while: make it with a \
+                "is not durable, so the server forgets its acks when it is idle for a while; recreate it with a \
                  `durable_name`"
                     .to_owned(),
             );
@@ -154,26 +154,33 @@ impl ConsumerInfo {
             && let Some(setting) = self.skip_setting()
         {
             wrong(format!(
-                "forgets its place {when}, and by {setting} what waits is then lost: make it without the former"
+                "loses its position {when}; recreate it without that setting, because {setting} and waiting messages \
+                 would be lost"
             ));
         }
         if consumer["priority_groups"][0].is_string() {
-            wrong("serves only members of its `priority_groups`: make it without".to_owned());
+            wrong(
+                "only serves members of its `priority_groups`; recreate it without that setting"
+                    .to_owned(),
+            );
         }
         let ack_policy = consumer["ack_policy"].as_str().unwrap_or_default();
         if ack_policy != "explicit" {
             wrong(format!(
-                "has the `ack_policy` {ack_policy}, under which messages that are still in flight would count as acked: \
-                 make it with `explicit`"
+                "has the `ack_policy` {ack_policy}, so messages that are still in flight would count as acked; \
+                 recreate it with `explicit`"
             ));
         }
         if consumer["headers_only"] == true {
-            wrong("delivers no payloads (`headers_only`): make it without".to_owned());
+            wrong(
+                "delivers no payloads (`headers_only`); recreate it without that setting"
+                    .to_owned(),
+            );
         }
         if let Some(limit) = positive(&consumer["max_bytes"]) {
             wrong(format!(
-                "limits requests to {limit} bytes (`max_bytes`), so a larger message would be stuck: make it without, and \
-                 bound what is in flight by the prefetch"
+                "limits requests to {limit} bytes (`max_bytes`), so a larger message would never be delivered; remove \
+                 that setting, and use the prefetch to limit the messages in flight"
             ));
         }
         if let Some(limit) = self.max_deliver()
@@ -181,8 +188,8 @@ impl ConsumerInfo {
         {
             wrong(format!(
                 "delivers a message at most {limit} times (`max_deliver`), but handlers try it up to {} times \
-                 (`max_attempts`): what used that up is neither delivered again nor kept as a dead letter; make \
-                 `max_deliver` unlimited (-1), or at least well above `max_attempts`",
+                 (`max_attempts`), and a message that reaches the limit is neither redelivered nor dead-lettered; \
+                 set `max_deliver` to -1 (unlimited), or well above `max_attempts`",
                 limits.max_attempts
             ));
         }
@@ -190,16 +197,16 @@ impl ConsumerInfo {
             && usize::try_from(limit).is_ok_and(|limit| limit < limits.prefetch.get())
         {
             wrong(format!(
-                "has at most {limit} messages unacked (`max_ack_pending`), less than the prefetch of {}: raise the one, or \
-                 lower the other with `.prefetch(..)`",
+                "allows at most {limit} unacked messages (`max_ack_pending`), which is less than the prefetch of {}; \
+                 raise `max_ack_pending`, or lower `.prefetch(..)`",
                 limits.prefetch
             ));
         }
         let differences = declared.map(|declared| declared.differences(consumer));
         for difference in differences.into_iter().flatten() {
             wrong(format!(
-                "is there already and not as declared: {difference}; change the declaration, or the consumer with the \
-                 tools of NATS"
+                "already exists with different settings: {difference}; change the declaration, or edit the consumer \
+                 with the NATS CLI"
             ));
         }
         problems
@@ -211,7 +218,7 @@ fn duration(nanoseconds: &Value) -> Option<Duration> {
     nanoseconds.map(Duration::from_nanos)
 }
 
-/// A limit; `None`: there is none, which JetStream writes as 0, -1 or nothing.
+/// Reads a limit. JetStream represents "unlimited" as 0, -1 or a missing field.
 fn positive(limit: &Value) -> Option<u64> {
     limit.as_u64().filter(|limit| *limit > 0)
 }
@@ -232,7 +239,7 @@ mod tests {
         ConsumerLimits::new(prefetch, Duration::from_secs(30), 5)
     }
 
-    /// The consumer of a declaration, as a server reports it, and what else it says of it.
+    /// Returns the declared consumer as a server would report it, with the settings in `more` applied.
     fn found(declaration: &ConsumerDeclaration, more: &Value) -> ConsumerInfo {
         let mut consumer = declaration.config("billing");
         for (name, value) in more.as_object().into_iter().flatten() {
@@ -256,7 +263,7 @@ mod tests {
                 found(&declaration, &json!({})).problems("billing", Some(&declaration), &limits());
             assert_eq!(problems, Vec::<String>::new());
         }
-        // What is not said may be as it likes.
+        // Settings that are not declared may have any value.
         let problems = found(&all, &json!({})).problems(
             "billing",
             Some(&ConsumerDeclaration::new()),
@@ -270,9 +277,9 @@ mod tests {
         );
         assert_eq!(problems.len(), 6, "{problems:?}");
         for says in [
-            "`filter_subject` is null and not \"a\"",
-            "`ack_wait` is 30000000000 and not 5000000000",
-            "`max_deliver` is -1 and not 50",
+            "`filter_subject` is null instead of \"a\"",
+            "`ack_wait` is 30000000000 instead of 5000000000",
+            "`max_deliver` is -1 instead of 50",
         ] {
             assert!(
                 problems.iter().any(|problem| problem.contains(says)),
@@ -294,7 +301,7 @@ mod tests {
             (json!({"max_deliver": 5}), "5 times (`max_deliver`)"),
             (
                 json!({"max_ack_pending": 7}),
-                "7 messages unacked (`max_ack_pending`)",
+                "7 unacked messages (`max_ack_pending`)",
             ),
         ] {
             let problems =

@@ -8,10 +8,20 @@ use serde_json::{Value, json};
 /// JetStream's default.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(30);
 
-/// A durable pull consumer that the source creates if it is missing.
+/// The settings of a durable pull consumer that a source creates if it is missing.
 ///
-/// An existing consumer is never changed. It must match every setting given here, or the source does not open; other
-/// settings are not compared.
+/// Pass it to [`JetStreamSource::declare`](crate::brokers::JetStreamSource::declare). The source never changes an
+/// existing consumer, and fails to open if that consumer differs from a setting given here. Other settings are not
+/// compared.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+///
+/// let declaration = ConsumerDeclaration::new().filter("orders.placed");
+/// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing").declare(declaration);
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConsumerDeclaration {
     filters: Vec<String>,
@@ -21,59 +31,106 @@ pub struct ConsumerDeclaration {
     max_deliver: Option<NonZeroU32>,
 }
 
-/// Where in the stream a new consumer begins.
+/// The position in the stream at which a new consumer starts.
+///
+/// See [`ConsumerDeclaration::deliver_from`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeliverFrom {
-    /// With the oldest message that the stream has.
+    /// Starts with the oldest message in the stream.
     First,
-    /// With what is published after the consumer was made.
+    /// Starts with the first message that is published after the consumer is created.
     New,
-    /// With the message of this sequence number.
+    /// Starts with the message that has this sequence number.
     Sequence(u64),
 }
 
 impl ConsumerDeclaration {
-    /// A consumer of all messages of its stream, from the oldest on, with an explicit ack for each, which it delivers until
-    /// they are acked.
+    /// Creates a declaration with the default settings.
+    ///
+    /// The consumer receives every message in its stream, starting with the oldest. It uses explicit acks, and the
+    /// server redelivers each message until it is acked.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes only messages of this subject, which may have wildcards. Several filters must not overlap, and need a server
-    /// from 2.10 on.
+    /// Adds a subject filter, which may contain wildcards. By default, the consumer receives all subjects.
+    ///
+    /// Multiple filters must not overlap, and require NATS 2.10 or later.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// let declaration = ConsumerDeclaration::new().filter("orders.*").filter("refunds.>");
+    /// ```
     #[must_use]
     pub fn filter(mut self, subject: impl Into<String>) -> Self {
         self.filters.push(subject.into());
         self
     }
 
-    /// Where it begins. The default is the oldest message.
+    /// Sets where in the stream the consumer starts. Defaults to the oldest message.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{ConsumerDeclaration, DeliverFrom};
+    /// let declaration = ConsumerDeclaration::new().deliver_from(DeliverFrom::New);
+    /// ```
     #[must_use]
     pub const fn deliver_from(mut self, from: DeliverFrom) -> Self {
         self.deliver_from = Some(from);
         self
     }
 
-    /// How long the server waits for an ack, or a sign that work goes on, before it delivers the message again. The default
-    /// is 30 seconds. After a crash it is the time for which a message waits.
+    /// Sets how long the server waits for an ack or an extension before it redelivers a message.
+    ///
+    /// This is also how long the messages of a crashed process wait for redelivery. Defaults to 30 seconds. It must be
+    /// greater than zero and at most 30 days.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// let declaration = ConsumerDeclaration::new().ack_wait(std::time::Duration::from_secs(10));
+    /// ```
     #[must_use]
     pub const fn ack_wait(mut self, wait: Duration) -> Self {
         self.ack_wait = Some(wait);
         self
     }
 
-    /// How many messages may be unacked at a time, in all processes together; the server delivers nothing more until some
-    /// are acked. It counts those that wait for a delayed retry. The default is 1000.
+    /// Sets how many messages may be unacked at a time, across all processes.
+    ///
+    /// At this limit, the server delivers no new messages. Messages that wait in the server for a delayed retry count
+    /// toward it. It must be at least the prefetch. Defaults to the server's default of 1000.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// let declaration = ConsumerDeclaration::new().max_ack_pending(5000);
+    /// ```
     #[must_use]
     pub const fn max_ack_pending(mut self, messages: u32) -> Self {
         self.max_ack_pending = Some(messages);
         self
     }
 
-    /// How often the server delivers a message. Unlimited by default, which is best: a message that reaches the limit
-    /// stays in the stream and is silently never delivered again.
+    /// Sets how many times the server delivers a message. Defaults to unlimited.
+    ///
+    /// Prefer the default. A message that reaches the limit stays in the stream, but is neither redelivered nor
+    /// dead-lettered. The limit must be greater than the handlers' `max_attempts`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// let limit = std::num::NonZeroU32::new(100).unwrap();
+    /// let declaration = ConsumerDeclaration::new().max_deliver(limit);
+    /// ```
     #[must_use]
     pub const fn max_deliver(mut self, deliveries: NonZeroU32) -> Self {
         self.max_deliver = Some(deliveries);
@@ -84,7 +141,9 @@ impl ConsumerDeclaration {
     pub(super) fn problem(&self, consumer: &str) -> Option<String> {
         let wait = self.ack_wait?;
         (wait.is_zero() || wait > Duration::from_hours(30 * 24)).then(|| {
-            format!("the `ack_wait` of the consumer `{consumer}` is {wait:?}; it must be above zero and at most 30 days")
+            format!(
+                "the `ack_wait` of the consumer `{consumer}` is {wait:?}; it must be above zero and at most 30 days"
+            )
         })
     }
 
@@ -92,7 +151,7 @@ impl ConsumerDeclaration {
         self.ack_wait.unwrap_or(ACK_WAIT)
     }
 
-    /// The declaration as JetStream's JSON.
+    /// Returns the declaration in JetStream's JSON format.
     pub(super) fn config(&self, consumer: &str) -> Value {
         let mut config = json!({
             "durable_name": consumer,
@@ -121,7 +180,7 @@ impl ConsumerDeclaration {
         config
     }
 
-    /// How an existing consumer differs from the declaration.
+    /// Describes how an existing consumer differs from the declaration.
     pub(super) fn differences(&self, found: &Value) -> Vec<String> {
         let declared = self.config("");
         let stated = [
@@ -139,7 +198,12 @@ impl ConsumerDeclaration {
         let stated = stated.into_iter().filter(|(_, is_stated)| *is_stated);
         stated
             .filter(|(name, _)| found[name] != declared[name])
-            .map(|(name, _)| format!("its `{name}` is {} and not {}", found[name], declared[name]))
+            .map(|(name, _)| {
+                format!(
+                    "its `{name}` is {} instead of {}",
+                    found[name], declared[name]
+                )
+            })
             .collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Messages of JetStream as envelopes, and back.
+//! Converts between JetStream messages and envelopes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use inbox_core::{CLOUD_EVENTS_JSON, Envelope, Headers};
 
 use crate::brokers::common::property;
 
-/// The header of JetStream's own short-lived deduplication.
+/// The header that JetStream uses for its own short-term deduplication.
 pub(super) const MESSAGE_ID: &str = "Nats-Msg-Id";
 
 /// NATS has no message properties, so they travel in headers.
@@ -20,7 +20,7 @@ const CORRELATION_ID: &str = "correlation-id";
 /// A delivery's metadata, from its ack subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Delivered {
-    /// How often it was delivered, this one included.
+    /// The number of deliveries, including this one.
     pub(super) times: u64,
     /// For logs only; never a message id.
     pub(super) sequence: u64,
@@ -29,8 +29,9 @@ pub(super) struct Delivered {
 }
 
 impl Delivered {
-    /// Reads `$JS.ACK.STREAM.CONSUMER.TIMES.SEQUENCE.CONSUMER_SEQUENCE.NANOSECONDS.PENDING`, into which newer servers put
-    /// a domain and an account after `ACK`, and more at the end (ADR-15).
+    /// Parses `$JS.ACK.STREAM.CONSUMER.TIMES.SEQUENCE.CONSUMER_SEQUENCE.NANOSECONDS.PENDING`.
+    ///
+    /// Newer servers insert a domain and an account after `ACK`, and append more tokens (ADR-15).
     pub(super) fn read(reply: &str) -> Option<Self> {
         let tokens: Vec<&str> = reply.strip_prefix("$JS.ACK.")?.split('.').collect();
         let tokens = match tokens.len() {
@@ -67,7 +68,7 @@ pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Header
     envelope
 }
 
-/// The NATS binding of CloudEvents 1.0.2 knows no headers, so only its required attributes give an event away.
+/// The NATS binding of CloudEvents 1.0.2 has no headers, so only the required attributes identify an event.
 fn is_unlabelled_event(envelope: &Envelope) -> bool {
     if [CONTENT_TYPE, "ce-id"]
         .iter()
@@ -76,7 +77,7 @@ fn is_unlabelled_event(envelope: &Envelope) -> bool {
         return false;
     }
     let text = std::str::from_utf8(&envelope.payload).unwrap_or_default();
-    // Other messages are not parsed for this.
+    // The substring check avoids parsing other messages.
     text.contains(r#""specversion""#)
         && serde_json::from_str(text.trim_start_matches('\u{feff}')).is_ok_and(
             |event: serde_json::Value| {
@@ -87,7 +88,7 @@ fn is_unlabelled_event(envelope: &Envelope) -> bool {
         )
 }
 
-/// Sorted by name, because the client's map has no stable order.
+/// Returns the headers sorted by name, because the client's map has no stable order.
 pub(super) fn read(map: &HeaderMap) -> Headers {
     let mut names: Vec<_> = map.iter().collect();
     names.sort_unstable_by(|(one, _), (other, _)| {
@@ -103,27 +104,27 @@ pub(super) fn read(map: &HeaderMap) -> Headers {
     headers
 }
 
-/// The headers of a message to publish, with its properties.
+/// Returns the headers to publish, including the envelope's properties.
 pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     let mut add = |name: &str, value: &[u8]| {
         let wrong = |why: &str| format!("its header `{}` {why}", name.escape_debug());
-        let value = std::str::from_utf8(value)
-            .map_err(|_| wrong("is not UTF-8, which NATS headers are"))?;
+        let value =
+            std::str::from_utf8(value).map_err(|_| wrong("is not UTF-8, which NATS requires"))?;
         if value.trim() != value {
             return Err(wrong(
-                "begins or ends with white space, which NATS would cut off",
+                "starts or ends with whitespace, which NATS would trim",
             ));
         }
         let value: HeaderValue = value
             .parse()
-            .map_err(|_| wrong("has a line break, which would end it"))?;
+            .map_err(|_| wrong("contains a line break, which NATS does not allow"))?;
         if name.is_empty() {
-            return Err(wrong("has a name that NATS cannot write"));
+            return Err(wrong("has a name that NATS does not allow"));
         }
         let name: HeaderName = name
             .parse()
-            .map_err(|_| wrong("has a name that NATS cannot write"))?;
+            .map_err(|_| wrong("has a name that NATS does not allow"))?;
         if !headers.get_all(name.clone()).any(|other| *other == value) {
             headers.append(name, value);
         }
@@ -144,7 +145,7 @@ pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
     }
     if headers.get_all(MESSAGE_ID).count() > 1 {
         return Err(format!(
-            "its header `{MESSAGE_ID}` is not the message's id: leave one of them off"
+            "its header `{MESSAGE_ID}` differs from the message id; set only one of them"
         ));
     }
     Ok(headers)
@@ -263,7 +264,7 @@ mod tests {
         assert_eq!(back.content_type, sent.content_type);
         assert_eq!(back.correlation_id, sent.correlation_id);
         assert_eq!(back.headers.get_all("x").count(), 2);
-        // Published once more, as from an outbox, it is still the same.
+        // Publishing it again, as a relay would, adds no headers.
         assert_eq!(headers(&back).unwrap().len(), headers(&sent).unwrap().len());
     }
 
@@ -275,7 +276,7 @@ mod tests {
                 "`x` is not UTF-8",
             ),
             (Envelope::new("").header("x", "a\r\nb: c"), "line break"),
-            (Envelope::new("").header("x", " a"), "white space"),
+            (Envelope::new("").header("x", " a"), "whitespace"),
             (Envelope::new("").header("x:y", "a"), "name"),
             (Envelope::new("").header("", "a"), "name"),
             (

@@ -1,4 +1,4 @@
-//! NATS JetStream, as a pull consumer.
+//! The adapter for NATS JetStream pull consumers.
 
 mod assignment;
 mod broker;

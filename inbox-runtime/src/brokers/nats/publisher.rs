@@ -1,4 +1,4 @@
-//! Publishing to JetStream, with its acknowledgements.
+//! Publishes to JetStream and waits for its acknowledgments.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,16 +13,31 @@ use super::connection::{self, ApiError, Connection};
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
 
-/// Publishes to subjects of JetStream and waits until a stream has stored the message; made by [`Nats::publisher`].
+/// A [`Publisher`] that sends messages to JetStream and waits until a stream has stored them.
 ///
-/// The destination is a subject, such as `orders.placed`. A message of a subject that no stream takes is
-/// [`Unroutable`](PublishError::Unroutable); one that was not confirmed counts as not published, although it may have been
-/// stored. It connects with its first message, and again with the next one after a connection was lost. Clones share the
+/// Created by [`Nats::publisher`]. The destination is a subject, such as `orders.placed`. If no stream listens on the
+/// subject, publishing fails with [`Unroutable`](PublishError::Unroutable). An unconfirmed message counts as not
+/// published, although the stream may have stored it.
+///
+/// The message id is sent in the `Nats-Msg-Id` header. The server confirms and drops messages that repeat an id within
+/// the stream's `duplicate_window`, which defaults to two minutes. The type, content type and correlation id are sent
+/// in the `type`, `content-type` and `correlation-id` headers.
+///
+/// The publisher connects on first use, and reconnects on the next publish after a lost connection. Clones share the
 /// connection.
 ///
-/// The id goes into the header `Nats-Msg-Id`, by which the server drops copies itself for a while (the stream's
-/// `duplicate_window`, two minutes unless set): such a copy is confirmed like any other message. Type, content type and
-/// correlation id go into the headers `type`, `content-type` and `correlation-id`.
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::Envelope;
+/// use inbox_runtime::brokers::{Nats, PublishError, Publisher};
+///
+/// # async fn example() -> Result<(), PublishError> {
+/// let publisher = Nats::new("nats://localhost").publisher();
+/// publisher.publish("orders.placed", &Envelope::new("{}").id("order-1")).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct JetStreamPublisher {
     broker: Nats,
@@ -31,7 +46,14 @@ pub struct JetStreamPublisher {
 }
 
 impl Nats {
-    /// A publisher that waits until a stream has stored the message. Connects with its first one.
+    /// Creates a publisher, which connects on first use.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Nats;
+    /// let publisher = Nats::new("nats://localhost").publisher();
+    /// ```
     #[must_use]
     pub fn publisher(&self) -> JetStreamPublisher {
         JetStreamPublisher {
@@ -43,7 +65,17 @@ impl Nats {
 }
 
 impl JetStreamPublisher {
-    /// How long to wait for a stream's acknowledgement. The default is 30 seconds.
+    /// Sets how long a publish waits for the stream's acknowledgment. Defaults to 30 seconds.
+    ///
+    /// The same limit applies separately to waiting for a connection.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::brokers::Nats;
+    /// let publisher = Nats::new("nats://localhost").publisher().confirm_timeout(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -81,7 +113,7 @@ impl JetStreamPublisher {
         match connection::read(&response.payload) {
             Ok(confirm) if confirm["seq"].is_u64() => Ok(()),
             Ok(_) | Err(ApiError::Failed(_)) => {
-                Err("what answered there is no stream of JetStream".into())
+                Err("the response did not come from a JetStream stream".into())
             }
             Err(error)
                 if error.is(ApiError::MESSAGE_TOO_LARGE)
@@ -96,19 +128,18 @@ impl JetStreamPublisher {
 
 fn checked_headers(subject: &str, envelope: &Envelope) -> Result<HeaderMap, Unpublished> {
     if subject.is_empty() || subject.contains(['*', '>']) || subject.contains(char::is_whitespace) {
-        let problem =
-            "a subject to publish to has no wildcards and no white space: name the very subject";
+        let problem = "the subject must not be empty or contain wildcards or whitespace";
         return Err(Unpublished::Invalid(problem.to_owned()));
     }
     message::headers(envelope).map_err(Unpublished::Invalid)
 }
 
-/// A stream that has no leader is as silent as one that does not exist, but that is an outage.
+/// Distinguishes a missing stream from a stream without a leader. Neither responds, but the latter is an outage.
 async fn explain_no_responders(connection: &Connection, subject: &str) -> Unpublished {
     let filter = serde_json::json!({ "subject": subject });
     match connection.request("STREAM.NAMES", Some(&filter)).await {
         Ok(streams) if streams["total"] == 0 => Unpublished::Unroutable,
-        Ok(_) => "its stream does not answer".into(),
+        Ok(_) => "the subject's stream is not responding".into(),
         Err(error) => error.into(),
     }
 }

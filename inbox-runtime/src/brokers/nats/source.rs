@@ -1,4 +1,4 @@
-//! A JetStream consumer as a source: its options, their checks, and finding or creating it.
+//! The JetStream source: its options, their checks, and finding or creating its consumer.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -21,48 +21,76 @@ use crate::brokers::common::{id_options, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
-/// A durable pull consumer of a JetStream stream as a source of messages; made by [`Nats::consumer`].
+/// A source that reads from a durable pull consumer of a JetStream stream.
 ///
-/// Each time it is opened, it makes a connection of its own. When that is lost, the runtime opens the source again;
-/// stale acks and pull requests are never carried over. Unsettled messages come again after the consumer's `ack_wait`.
+/// Created by [`Nats::consumer`]. The source uses its own connection. If that connection is lost, the runtime reopens
+/// the source with a new one and discards pending acks and pull requests. The server redelivers unacked messages after
+/// the consumer's `ack_wait`.
 ///
-/// # What becomes of a message
+/// # Examples
 ///
-/// It is acked once it is processed, found to be a duplicate, parked or dead-lettered, and the inbox waits for the
-/// server to confirm each ack. A message is never terminated: the dead letter keeps all that JetStream would forget.
+/// ```
+/// use inbox_runtime::brokers::Nats;
 ///
-/// After a handler's failure, a message is nacked if its delay is at most a minute, and parked otherwise. One that
-/// could not be tried (an outage, a copy in flight elsewhere) is delayed in memory. At most the prefetch is in flight,
-/// and the source extends the `ack_wait` of these messages (see [`without_extension`](Self::without_extension)). A
-/// handler that hangs is ended by its own `timeout`.
+/// # fn example(pool: sqlx::PgPool) {
+/// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing");
+/// let builder = inbox_runtime::Inbox::builder(pool).source("orders", orders);
+/// # }
+/// ```
 ///
-/// Markers of removed messages (`Nats-Marker-Reason`, or a `KV-Operation` of `DEL` or `PURGE`, without payload and id) are
-/// acked, and no handler sees them.
+/// # Acks and retries
 ///
-/// # The envelope
+/// A message is acked after it is processed, recognized as a duplicate, parked or dead-lettered. The inbox waits for
+/// the server to confirm each ack. It never terminates a message, because the dead letter holds everything needed to
+/// replay it.
 ///
-/// The subject is its key, and also its type where neither a header `type` nor CloudEvents say one. The headers
-/// `content-type` and `correlation-id` are the properties of these names. The time is the one at which the stream stored
-/// the message. The id is a CloudEvent's `source` and `id`, else `Nats-Msg-Id`; never its place in the stream: a
-/// producer that sends again after a lost confirm gets another one, and `Nats-Msg-Id` keeps JetStream itself from storing it
-/// twice for some minutes only.
+/// When a handler fails, the message is nacked if its retry delay is at most [`max_delay`](Self::max_delay), and parked
+/// otherwise. A message that could not be attempted waits in memory, for example during an outage or while another
+/// process handles a copy.
 ///
-/// A JSON object with `specversion`, `id`, `source` and `type` that comes without a content type is a structured CloudEvent.
+/// The prefetch limits the number of messages in flight. The source keeps extending their `ack_wait`, unless you call
+/// [`without_extension`](Self::without_extension). A handler that hangs is stopped by its own `timeout`.
 ///
-/// # What is checked
+/// Removal markers are acked without calling a handler. A marker has no payload or id, and has either a
+/// `Nats-Marker-Reason` header or a `KV-Operation` header of `DEL` or `PURGE`.
 ///
-/// At start-up and whenever the source is opened: stream and consumer exist; the consumer is a durable pull consumer
-/// with explicit acks and whole payloads; `max_ack_pending` is at least the prefetch; a [declared](Self::declare)
-/// consumer matches its declaration; and the inbox's retention outlasts the stream's `max_age` (see
-/// [`redelivery_window`](Self::redelivery_window)). `max_deliver` must exceed the handlers' `max_attempts` and is best
-/// unlimited, because every crash uses up a delivery; with a limit, retries are delayed in memory or parked instead of
-/// nacked. Once per `ack_wait` the source checks whether the consumer was changed or recreated, and reopens if so.
+/// # Envelope
 ///
-/// # Odd headers
+/// | Field | Value |
+/// |---|---|
+/// | id | A CloudEvent's `source` and `id`, or else the `Nats-Msg-Id` header |
+/// | key | The subject |
+/// | type | The `type` header or the CloudEvents type, or else the subject |
+/// | content type, correlation id | The `content-type` and `correlation-id` headers |
+/// | time | When the stream stored the message |
 ///
-/// The client accepts only UTF-8 headers with valid names, and trims their values. Any other message breaks the
-/// connection once, so everything in flight is redelivered. The source then fetches that message through the JSON API
-/// and delivers it with its raw headers.
+/// The stream sequence number is never used as the id. A producer that resends a message after a lost confirmation can
+/// get a new sequence number, because JetStream only deduplicates within the stream's `duplicate_window`.
+///
+/// A payload without a content type is treated as a structured CloudEvent if it is a JSON object with `specversion`,
+/// `id`, `source` and `type`.
+///
+/// # Checks
+///
+/// At startup and each time the source opens, the inbox checks that:
+///
+/// - The stream and the consumer exist.
+/// - The consumer is a durable pull consumer that uses explicit acks and delivers payloads.
+/// - `max_ack_pending` is at least the prefetch.
+/// - A [declared](Self::declare) consumer matches its declaration.
+/// - The inbox's retention is longer than the stream's `max_age`. See [`redelivery_window`](Self::redelivery_window).
+/// - `max_deliver` is greater than the handlers' `max_attempts`.
+///
+/// Prefer an unlimited `max_deliver`, because every crash uses up a delivery. With a limit, retries wait in memory or
+/// are parked instead of being nacked.
+///
+/// Once per `ack_wait`, the source also checks whether the consumer was changed or recreated, and reopens if it was.
+///
+/// # Invalid headers
+///
+/// The NATS client only accepts UTF-8 headers with valid names, and it trims their values. A message with any other
+/// header breaks the connection once, so all messages in flight are redelivered. The source then fetches that message
+/// through the JSON API and delivers it with its raw headers.
 #[derive(Debug, Clone)]
 pub struct JetStreamSource {
     broker: Nats,
@@ -73,12 +101,21 @@ pub struct JetStreamSource {
     max_delay: Duration,
     redelivery_window: Option<Duration>,
     orders_by_subject: bool,
-    /// The last assignment was lost, perhaps to a message that the client cannot read.
+    /// Whether the last assignment was lost, possibly because of a message that the client cannot parse.
     was_lost: Arc<AtomicBool>,
 }
 
 impl Nats {
-    /// A source of the messages that the durable pull consumer `name` delivers of `stream`.
+    /// Creates a source that reads `stream` through the durable pull consumer `name`.
+    ///
+    /// The consumer must exist, unless you [`declare`](JetStreamSource::declare) it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Nats;
+    /// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing");
+    /// ```
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> JetStreamSource {
         JetStreamSource {
             broker: self.clone(),
@@ -101,8 +138,17 @@ impl Nats {
 }
 
 impl JetStreamSource {
-    /// Makes the consumer when the source is opened, if it is not there. Without this it must exist. The stream must exist
-    /// in any case.
+    /// Creates the consumer when the source opens, if it does not exist yet.
+    ///
+    /// By default, the consumer must already exist. The source never creates the stream.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+    /// # let broker = Nats::new("nats://localhost");
+    /// let orders = broker.consumer("ORDERS", "billing").declare(ConsumerDeclaration::new());
+    /// ```
     #[must_use]
     pub fn declare(mut self, consumer: ConsumerDeclaration) -> Self {
         self.declaration = Some(consumer);
@@ -111,40 +157,84 @@ impl JetStreamSource {
 
     id_options!("a CloudEvent's `source` and `id`, the header `Nats-Msg-Id`.");
 
-    /// Does not extend `ack_wait`. A message that is not settled in time, including its wait for a worker, is
-    /// redelivered, which is safe but wasteful. The inbox refuses to start if a handler may run for longer than
-    /// `ack_wait`.
+    /// Disables the automatic extension of `ack_wait` for messages in flight.
+    ///
+    /// The server then redelivers any message that is not settled within `ack_wait`, including the time it waits for a
+    /// worker. This is safe but wasteful. The inbox refuses to start if a handler may run longer than `ack_wait`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// let orders = broker.consumer("ORDERS", "billing").without_extension();
+    /// # }
+    /// ```
     #[must_use]
     pub const fn without_extension(mut self) -> Self {
         self.is_extended = false;
         self
     }
 
-    /// The longest retry delay that is left to the server; longer ones wait in memory or in the database. The default
-    /// is a minute, because a delayed message counts towards `max_ack_pending`.
+    /// Sets the longest retry delay for which a message is nacked and waits in the server.
+    ///
+    /// Messages with longer delays wait in memory or are parked. Defaults to 1 minute, because delayed messages count
+    /// toward `max_ack_pending`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// let orders = broker.consumer("ORDERS", "billing").max_delay(Duration::from_secs(300));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
         self.max_delay = delay;
         self
     }
 
-    /// Your promise of how far back the stream is ever replayed, by a new or reset consumer. Without it, the inbox's
-    /// retention must outlast the stream's `max_age`.
+    /// Declares how far back a new or reset consumer will ever replay the stream.
+    ///
+    /// The inbox's retention must be longer than this window. Defaults to the stream's `max_age`. The source does not
+    /// enforce the window, so older messages that you replay may be processed again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// let week = Duration::from_hours(7 * 24);
+    /// let orders = broker.consumer("ORDERS", "billing").redelivery_window(week);
+    /// # }
+    /// ```
     #[must_use]
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.redelivery_window = Some(window);
         self
     }
 
-    /// Uses the subject (`orders.ACCOUNT`) as the ordering key, unless the handler has an `order_by`. Not the default,
-    /// because most subjects name a kind of message.
+    /// Uses the subject as the ordering key for handlers that have no `order_by`.
+    ///
+    /// Use this if subjects identify an entity, as in `orders.ACCOUNT`. It is off by default, because most subjects
+    /// identify a kind of message.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// let orders = broker.consumer("ORDERS", "billing").ordered_by_subject();
+    /// # }
+    /// ```
     #[must_use]
     pub const fn ordered_by_subject(mut self) -> Self {
         self.orders_by_subject = true;
         self
     }
 
-    /// The consumer and its stream as the server has them.
+    /// Reads the configuration of the consumer and its stream from the server.
     async fn look_up(
         &self,
         connection: &Connection,
@@ -161,13 +251,12 @@ impl JetStreamSource {
         let stream = match connection.request(&verb, None).await {
             Err(error) if error.is(ApiError::NO_STREAM) => {
                 return Err(SourceError::new(format!(
-                    "there is no stream `{}`: create it, or correct its name or the domain given to `Nats`",
+                    "there is no stream `{}`; create it, or correct its name or the domain passed to `Nats`",
                     id.stream
                 )));
             }
-            response => {
-                response.map_err(|error| failed("the stream cannot be looked at", error))?
-            }
+            response => response
+                .map_err(|error| failed("failed to read the stream's configuration", error))?,
         };
         let mut consumer = connection.consumer_info(id).await;
         if matches!(&consumer, Err(error) if error.is(ApiError::NO_CONSUMER)) {
@@ -175,7 +264,7 @@ impl JetStreamSource {
             let declared = json!({
                 "stream_name": id.stream,
                 "config": declaration.config(&id.name),
-                // From 2.10 on, this leaves a consumer alone that another process has just created.
+                // On NATS 2.10 and later, this avoids overwriting a consumer that another process just created.
                 "action": "create",
             });
             consumer = match if_missing {
@@ -183,13 +272,13 @@ impl JetStreamSource {
                 IfMissing::Create => {
                     let verb = format!("CONSUMER.DURABLE.CREATE.{}", id.path());
                     let created = connection.request(&verb, Some(&declared)).await;
-                    created.map_err(|error| failed("it cannot be made as declared", error))?;
+                    created.map_err(|error| failed("failed to create the consumer", error))?;
                     connection.consumer_info(id).await
                 }
             };
         }
-        let consumer =
-            consumer.map_err(|error| failed("the consumer cannot be looked at", error))?;
+        let consumer = consumer
+            .map_err(|error| failed("failed to read the consumer's configuration", error))?;
         let max_payload = connection.client.server_info().max_payload as u64;
         let info = ConsumerInfo::new(
             stream["config"].clone(),
@@ -201,14 +290,14 @@ impl JetStreamSource {
 
     fn missing(&self) -> SourceError {
         SourceError::new(format!(
-            "there is no {}: create it, correct its name, or let the source make it with \
+            "there is no {}; create it, correct its name, or let the source create it with \
              `.declare(ConsumerDeclaration::new())`",
             self.consumer
         ))
     }
 }
 
-/// What to do about a declared consumer that does not exist yet.
+/// The action to take if a declared consumer does not exist yet.
 enum IfMissing {
     /// Checking the configuration must not change the server.
     Assume,
@@ -224,7 +313,7 @@ impl Source for JetStreamSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .max_delay(self.max_delay)
-            // Towards `max_deliver`.
+            // Nacks count toward `max_deliver`.
             .counts_nacks(true)
             .counts_deliveries(true)
             .settle_setting("ack_wait")
@@ -259,7 +348,7 @@ impl Source for JetStreamSource {
         for (what, name) in [("stream", stream), ("consumer", name)] {
             if !is_name(name) {
                 problems.push(format!(
-                    "`{}` cannot be the name of a JetStream {what}: change it in `Nats::consumer`",
+                    "`{}` is not a valid JetStream {what} name; change it in `Nats::consumer`",
                     name.escape_debug()
                 ));
             }
@@ -284,14 +373,14 @@ impl Source for JetStreamSource {
         let settings = info.lossy_settings();
         if !settings.is_empty() {
             broker_info.warnings.push(format!(
-                "the stream `{stream}` can drop messages before they are processed, by {settings:?}: keep it in files, and \
-                 let its limits refuse new messages (`discard`)"
+                "the stream `{stream}` can drop unprocessed messages because of {settings:?}; use file storage, and \
+                 set `discard` so that a full stream rejects new messages"
             ));
         }
         if let Some(when) = info.loses_position() {
             broker_info.warnings.push(format!(
-                "the consumer `{name}` forgets its place {when}, and all that the stream holds then comes again: make it \
-                 without, or keep claims for as long as the stream keeps messages"
+                "the consumer `{name}` loses its position {when}, and the whole stream is then redelivered; recreate \
+                 it without that setting, or keep claims for as long as the stream keeps messages"
             ));
         }
         Ok(broker_info)

@@ -1,8 +1,8 @@
 //! Recovers messages that the client cannot parse.
 //!
-//! The server stores any bytes as headers, but the client drops its connection at invalid ones, on every redelivery. So
-//! after a loss the source reads the unacked messages through the JSON API, where headers are Base64, and delivers the
-//! offenders itself.
+//! The server stores any bytes as headers, but invalid headers make the client drop its connection on every delivery.
+//! After a lost connection, the source therefore reads the unacked messages through the JSON API, which returns headers
+//! as Base64, and delivers the invalid ones itself.
 
 use async_nats::header::HeaderName;
 use async_nats::{StatusCode, Subject};
@@ -20,11 +20,12 @@ const MAX_SCANNED: usize = 100;
 #[derive(Debug)]
 pub(super) struct Unreadable {
     pub(super) envelope: Envelope,
-    /// Where its ack goes.
+    /// The ack subject.
     pub(super) reply: Subject,
 }
 
-/// Up to `limit` unacked messages that the client cannot read. If the search fails, the next loss repeats it.
+/// Returns up to `limit` unacked messages that the client cannot parse. A failed scan is repeated after the next lost
+/// connection.
 pub(super) async fn find(
     connection: &Connection,
     id: &ConsumerId,
@@ -32,7 +33,7 @@ pub(super) async fn find(
 ) -> Vec<Unreadable> {
     let (stream, consumer) = (&id.stream, &id.name);
     let found = scan(connection, id, limit).await.unwrap_or_else(|error| {
-        tracing::warn!(stream, consumer, %error, "unacked messages cannot be looked at");
+        tracing::warn!(stream, consumer, %error, "failed to scan the unacked messages");
         Vec::new()
     });
     if !found.is_empty() {
@@ -40,7 +41,7 @@ pub(super) async fn find(
             stream,
             consumer,
             messages = found.len(),
-            "messages with headers that the client of NATS cannot read cost a connection"
+            "the connection was lost because the NATS client cannot parse the headers of some messages"
         );
     }
     found
@@ -79,7 +80,7 @@ async fn scan(
             next = sequence + 1;
             found.extend(envelope(&stored).map(|envelope| Unreadable {
                 envelope,
-                // The server goes by the sequence alone.
+                // The server only uses the stream sequence number.
                 reply: format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into(),
             }));
         }
@@ -103,7 +104,7 @@ fn filters(consumer: &Value) -> Vec<&str> {
     }
 }
 
-/// A stored message, if the client cannot read it.
+/// Returns a stored message as an envelope, or `None` if the client can parse it.
 fn envelope(stored: &Value) -> Option<Envelope> {
     let bytes = |name: &str| {
         let text = stored[name].as_str().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The two tasks of an assignment, which fetch and extend, and the two halves that the runtime holds.
+//! An assignment's fetch and extend tasks, and its receiving and settling halves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ async fn fetch<B: PullBroker>(
     }
     drop(sender);
 
-    // A broker may serve a fetch after its client hung up, and would hide those messages for a whole lease.
+    // A broker may serve a fetch after its client disconnects, which would hide those messages for a whole lease.
     let mut open = fetches.len();
     let nack_late_messages = |(_, result): (_, Result<Vec<_>, _>)| {
         open -= 1;

@@ -1,7 +1,8 @@
 //! The pull loop for brokers that lease messages on request: NATS JetStream, Redis Streams and SQS.
 //!
-//! An adapter implements [`PullBroker`] and calls [`open`]. The loop fetches within the prefetch, extends the leases of
-//! unsettled messages, settles each message once, and nacks the messages that nobody took before a stop.
+//! An adapter implements [`PullBroker`] and calls [`open`]. The loop fetches up to the prefetch, extends the leases of
+//! unsettled messages, and settles each message once. When it stops, it nacks the messages that the runtime has not
+//! received yet.
 
 mod assignment;
 mod state;
@@ -44,7 +45,7 @@ pub(super) trait PullBroker: Send + Sync + 'static {
     /// The loop also calls it when no lease is due, so that it can serve as a keepalive.
     async fn extend(&self, handles: Vec<Self::Handle>);
 
-    /// Does the broker's own part of an orderly stop. Messages must remain settleable afterwards.
+    /// Runs the broker-specific part of a graceful stop. It must still be possible to settle messages afterward.
     async fn stop(&self) {}
 
     /// Returns `true` if the client already knows that its connection is closed.
@@ -57,20 +58,20 @@ pub(super) trait PullBroker: Send + Sync + 'static {
 pub(super) struct PullOptions {
     /// The length of a lease, or `None` to never extend one.
     pub(super) lease: Option<Duration>,
-    /// The most messages in one fetch.
+    /// The maximum number of messages in one fetch.
     pub(super) max_batch: usize,
     /// A fetch for fewer messages than this waits for `linger`. Must be at least 1.
     pub(super) min_batch: usize,
     /// How long after the last message a small fetch waits for more room in the prefetch.
     pub(super) linger: Duration,
-    /// The most concurrent fetches while the broker has a backlog. An idle queue gets one.
+    /// The maximum number of concurrent fetches while the broker has a backlog. An idle queue gets one.
     pub(super) max_fetches: usize,
     /// How long a fetch can stay open after a stop, if the broker cannot cancel it.
     pub(super) long_poll: Duration,
 }
 
 impl Default for PullOptions {
-    /// One fetch at a time, for as many messages as there is room for.
+    /// Runs one fetch at a time, for all free slots in the prefetch.
     fn default() -> Self {
         Self {
             lease: None,

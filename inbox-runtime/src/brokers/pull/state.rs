@@ -50,7 +50,7 @@ impl<H: Clone> PullState<H> {
         })
     }
 
-    /// Ends the assignment. The runtime is told the first error.
+    /// Ends the assignment. Only the first error is reported to the runtime.
     pub(crate) fn fail(&self, error: String) {
         let _ = self.error.set(error);
         self.ended.cancel();

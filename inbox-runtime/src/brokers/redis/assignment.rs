@@ -16,7 +16,7 @@ use super::message::Entry;
 use crate::brokers::common::{lock, next_token};
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 
-/// The longest that a read blocks, and so the longest time between two scans for expired leases.
+/// The maximum time that a read blocks, and therefore the maximum time between scans for expired leases.
 const MAX_BLOCK: Duration = Duration::from_secs(5);
 
 /// How long a stop waits for the last read. Entries that arrive later wait until their leases expire.
@@ -53,12 +53,12 @@ struct Consumer {
     state: Arc<PullState<String>>,
     group: Group,
     conn: MultiplexedConnection,
-    /// A read takes this out and puts it back. A cancelled read closes the connection, which ends it on the server.
+    /// Taken for the duration of a read, so that canceling the read closes the connection and ends it on the server.
     reader: Mutex<Option<(MultiplexedConnection, Phase)>>,
     payload_field: String,
 }
 
-/// What the next read asks for.
+/// The entries that the next read requests.
 enum Phase {
     /// Entries that are pending under this consumer's name, after this id.
     History(String),

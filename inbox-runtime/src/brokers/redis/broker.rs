@@ -11,10 +11,14 @@ use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A Redis (7 or newer) or Valkey server and how to connect to it; makes sources and publishers.
+/// The connection settings for a Redis (7 or later) or Valkey server.
 ///
-/// The address must lead to the primary. Redirections of Redis Cluster are not followed; with Sentinel, look the primary
-/// up in [`from_provider`](Self::from_provider).
+/// Create a source with [`stream`](Self::stream) and a publisher with [`publisher`](Self::publisher).
+///
+/// The address must point to the primary. Redis Cluster redirections are not followed. With Sentinel, look up the
+/// primary in [`from_provider`](Self::from_provider).
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_runtime::brokers::Redis;
@@ -24,34 +28,57 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// let publisher = broker.publisher();
 /// ```
 ///
-/// # What Redis can lose
+/// # Durability
 ///
-/// Redis confirms a write before a replica has it. Unless the producer follows `XADD` with `WAIT`, which
-/// [`RedisPublisher`](super::RedisPublisher) does not, **a fail-over loses the newest entries, although they were
-/// confirmed**. So does a power cut without `appendfsync always`, and without `appendonly yes` a crash loses all since the
-/// last snapshot. Only the producer can send those again, which is safe under the same ids. Acks are lost in the same ways,
-/// and that does no harm: their entries come again as duplicates.
+/// Redis confirms a write before a replica has it, so **a failover can lose the newest entries even though they were
+/// confirmed**. A producer can guard against this by following `XADD` with `WAIT`, but
+/// [`RedisPublisher`](super::RedisPublisher) does not. A power failure also loses recent entries unless you set
+/// `appendfsync always`. Without `appendonly yes`, a crash loses everything since the last snapshot.
 ///
-/// An `allkeys-*` eviction policy can take a whole stream; `build()` warns of it.
+/// Only the producer can resend lost entries, which is safe if it reuses their message ids. Acks can be lost in the
+/// same ways. That is harmless, because the entries are redelivered and recognized as duplicates.
+///
+/// An `allkeys-*` eviction policy can evict a whole stream. `build()` logs a warning if the server uses one.
 #[derive(Debug, Clone)]
 pub struct Redis {
     pub(super) locator: Locator,
 }
 
 impl Redis {
-    /// The server at `redis://user:password@host:port/database`, of which only the host is needed. What has a meaning in
-    /// a URL is escaped in user and password (`%40` for `@`).
+    /// Creates the settings for the server at `url`, which has the form `redis://user:password@host:port/database`.
     ///
-    /// `rediss://` is encrypted and needs the feature `redis-tls`. It trusts the system's certificates, and makes `ring`
-    /// the provider of rustls unless the application has installed one.
+    /// Only the scheme and host are required. Percent-encode special characters in the user and password (`%40` for
+    /// `@`).
     ///
-    /// Nothing is connected here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the source.
+    /// The `rediss://` scheme uses TLS and requires the `redis-tls` feature. It trusts the system's certificates, and
+    /// installs `ring` as the rustls crypto provider unless the application has installed one.
+    ///
+    /// This does not connect. An invalid URL is reported by [`InboxBuilder::build`](crate::InboxBuilder::build).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Redis;
+    /// let broker = Redis::new("redis://localhost");
+    /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
         let locator = Locator::Fixed(url.into());
         Self { locator }
     }
 
-    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    /// Creates settings that call `provider` for the address and credentials before each connection.
+    ///
+    /// Use this to rotate credentials without a restart. See [`Endpoint`] for details.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Redis};
+    /// let broker = Redis::from_provider(|| async {
+    ///     let password = std::fs::read_to_string("/run/secrets/redis-password")?;
+    ///     Ok(Endpoint::new("redis://redis.internal").user("shop", password.trim()))
+    /// });
+    /// ```
     pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
@@ -64,7 +91,7 @@ impl Redis {
         parse(self.locator.fixed()?).err()
     }
 
-    /// A connection that waits for each answer for at most `timeout`, and never connects again by itself.
+    /// Opens a connection that does not reconnect. `timeout` limits the wait for each response.
     pub(super) async fn connect(
         &self,
         timeout: Duration,
@@ -88,7 +115,7 @@ impl Redis {
             None => login,
         };
         let server = server
-            // Answers have other shapes in RESP3.
+            // RESP3 responses have different shapes.
             .set_redis_settings(login.set_protocol(ProtocolVersion::RESP2))
             .set_tcp_settings(TcpSettings::default().set_nodelay(true));
         let config = AsyncConnectionConfig::new()
@@ -103,9 +130,9 @@ impl Redis {
             let address = redacted(&address);
             match error.kind() {
                 ErrorKind::AuthenticationFailed => {
-                    SourceError::new(format!("Redis at {address} refuses user and password"))
+                    SourceError::new(format!("Redis at {address} rejected the user and password"))
                 }
-                _ => SourceError::new(format!("Redis at {address} cannot be reached: {error}")),
+                _ => SourceError::new(format!("failed to connect to Redis at {address}: {error}")),
             }
         })
     }
@@ -115,8 +142,8 @@ fn parse(url: &str) -> Result<ConnectionInfo, String> {
     // The client's error may quote the URL.
     url.parse().map_err(|_| {
         format!(
-            "{} is no address of Redis: write `redis://user:password@host:6379`, or `rediss://` with the feature \
-             `redis-tls`",
+            "{} is not a valid Redis URL; use `redis://user:password@host:6379`, or `rediss://` with the `redis-tls` \
+             feature",
             redacted(url)
         )
     })

@@ -1,4 +1,4 @@
-//! The commands of one consumer of a group.
+//! The Redis commands that one member of a consumer group sends.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use super::message::Entry;
 /// The id before all entries.
 pub(super) const START: &str = "0-0";
 
-/// Sets the idle time of entries, and answers those that were trimmed. A script, because `XCLAIM` alone would take
-/// back what another consumer has claimed since.
+/// Sets the idle time of entries, and returns the ids of trimmed ones. This is a script because `XCLAIM` alone would
+/// take back entries that another consumer has claimed in the meantime.
 const SET_IDLE: &str = "
     local stream, group, consumer, idle, trimmed = KEYS[1], ARGV[1], ARGV[2], ARGV[3], {}
     for n = 4, #ARGV do
@@ -24,8 +24,8 @@ const SET_IDLE: &str = "
     end
     return trimmed";
 
-/// Deletes idle consumers that have nothing pending. A script, because an entry that one of them read between the look
-/// and the deletion would be lost. One that still lives is made again by its next read.
+/// Deletes idle consumers that have no pending entries. This is a script because an entry read between the check and
+/// the deletion would be lost. A consumer that is still alive is recreated by its next read.
 const DELETE_IDLE_CONSUMERS: &str = "
     for _, fields in ipairs(redis.call('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])) do
         local consumer = {}
@@ -35,13 +35,13 @@ const DELETE_IDLE_CONSUMERS: &str = "
         end
     end";
 
-/// A consumer group, as one of its consumers sees it.
+/// A consumer group, and this instance's name in it.
 #[derive(Debug, Clone)]
 pub(super) struct Group {
     pub(super) stream: String,
     pub(super) name: String,
     pub(super) consumer: String,
-    /// For how long an entry is idle before any consumer may claim it.
+    /// How long an entry must be idle before another consumer may claim it.
     pub(super) lease: Duration,
 }
 
@@ -71,9 +71,9 @@ impl Group {
         Ok(entries.pop())
     }
 
-    /// Makes stream and group where they are missing, and clears away the consumers that have left.
+    /// Creates the stream and group if they are missing, and deletes idle consumers.
     pub(super) async fn join(&self, conn: &mut Connection) -> RedisResult<()> {
-        // A server whose memory is full refuses `CREATE` even for a group that it has.
+        // A server that is out of memory rejects `CREATE` even if the group exists.
         if !self.exists(conn).await? {
             let create = ("CREATE", &self.stream, &self.name, START, "MKSTREAM");
             match cmd("XGROUP").arg(create).exec_async(conn).await {
@@ -88,7 +88,7 @@ impl Group {
             .await
     }
 
-    /// This consumer's pending entries `after` an id. After `>`: new ones, for which it waits as long as `block`.
+    /// Reads this consumer's pending entries `after` an id. If `after` is `>`, waits up to `block` for new entries.
     pub(super) async fn read(
         &self,
         conn: &mut Connection,
@@ -105,7 +105,7 @@ impl Group {
         Ok(streams.map_or_else(Vec::new, |((_, entries),)| entries))
     }
 
-    /// Claims entries whose lease is over. Also returns where to go on, which is [`START`] at the end.
+    /// Claims entries with expired leases. Also returns the next cursor, which is [`START`] when the scan is complete.
     pub(super) async fn claim(
         &self,
         conn: &mut Connection,
@@ -121,7 +121,7 @@ impl Group {
         Ok((next, entries))
     }
 
-    /// Readies entries that come again: acks and reports the trimmed ones, and gives the others their counters.
+    /// Prepares redelivered entries: acks and logs the trimmed ones, and sets the delivery count of the others.
     pub(super) async fn recover(
         &self,
         conn: &mut Connection,
@@ -145,7 +145,7 @@ impl Group {
             .into_iter()
             .zip(pending)
             .filter_map(|(mut entry, pending)| {
-                // It is pending no more if its last owner has just acked it.
+                // The entry is no longer pending if its previous owner just acked it.
                 let (.., deliveries) = pending.first()?;
                 entry.earlier_deliveries =
                     deliveries.saturating_sub(1).try_into().unwrap_or(u32::MAX);
@@ -161,7 +161,7 @@ impl Group {
         self.command("XACK").arg(ids).exec_async(conn).await
     }
 
-    /// Sets the idle time of those entries that are still this consumer's: zero renews a lease, its length ends it.
+    /// Sets the idle time of the entries that this consumer still owns. Zero renews a lease; `self.lease` expires it.
     pub(super) async fn set_idle(
         &self,
         conn: &mut Connection,
@@ -183,8 +183,8 @@ impl Group {
                 stream = self.stream,
                 group = self.name,
                 entries = ?trimmed,
-                "pending entries are missing from the stream, and lost unless they are still in flight: trim only what \
-                 every group has acked"
+                "pending entries are missing from the stream, and are lost unless they are still in flight; only trim \
+                 entries that every group has acked"
             );
         }
     }

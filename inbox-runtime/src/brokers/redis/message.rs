@@ -1,4 +1,4 @@
-//! Entries of a stream as envelopes, and back.
+//! Converts between stream entries and envelopes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,10 +16,10 @@ const CONTENT_TYPE: &str = "content-type";
 const CORRELATION_ID: &str = "correlation-id";
 const KEY: &str = "key";
 
-/// The client's own type for this loses the order of fields and those that repeat.
+/// A stream entry. The client's own type loses the order of fields and drops repeated ones.
 pub(super) struct Entry {
     pub(super) id: String,
-    /// Names and values in turn.
+    /// Alternating names and values.
     fields: Vec<Bytes>,
     pub(super) earlier_deliveries: u32,
 }
@@ -36,7 +36,7 @@ impl FromRedisValue for Entry {
 }
 
 impl Entry {
-    /// Whether only its id is left. No entry can be added without a field.
+    /// Returns `true` if only the id is left. Redis requires at least one field when an entry is added.
     pub(super) fn is_trimmed(&self) -> bool {
         self.fields.is_empty()
     }
@@ -67,7 +67,7 @@ impl Entry {
     }
 }
 
-/// Sorted, because a producer's map may give a retry another order, which must not look like another payload.
+/// Sorts the fields, because a producer may send them in a different order on a retry of the same payload.
 fn as_json(fields: &Headers) -> Bytes {
     let members = fields
         .iter()
@@ -80,7 +80,7 @@ fn as_json(fields: &Headers) -> Bytes {
     object.to_string().into()
 }
 
-/// The fields of an entry to add. A property replaces the headers of its name.
+/// Returns the fields for `XADD`. A property replaces any headers with the same name.
 pub(super) fn fields(envelope: &Envelope) -> Vec<(&str, &[u8])> {
     let mut fields = vec![(PAYLOAD, &*envelope.payload)];
     fields.extend(envelope.headers.iter());

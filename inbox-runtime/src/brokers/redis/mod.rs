@@ -1,4 +1,4 @@
-//! Redis Streams, as a consumer of a group.
+//! The adapter for Redis Streams consumer groups.
 
 mod assignment;
 mod broker;

@@ -14,11 +14,27 @@ use super::broker::Redis;
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
 
-/// Adds entries to streams and waits until the server has them; made by [`Redis::publisher`].
+/// A [`Publisher`] that adds entries to Redis streams and waits for the server's response.
 ///
-/// The destination is the key of a stream, which is made if it is missing and never trimmed. The fields are those that
-/// [`RedisSource`](super::RedisSource) reads. A message that was not confirmed counts as not published, although it may have
-/// been added; for one that was, see [what Redis can lose](Redis#what-redis-can-lose). Clones share the connection.
+/// Created by [`Redis::publisher`]. The destination is the key of a stream. The publisher creates the stream if it is
+/// missing, and never trims it. It writes the fields that [`RedisSource`](super::RedisSource) reads. Clones share the
+/// connection.
+///
+/// An unconfirmed message counts as not published, although Redis may have added it. Redis can also lose a confirmed
+/// message; see [Durability](Redis#durability).
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::Envelope;
+/// use inbox_runtime::brokers::{PublishError, Publisher, Redis};
+///
+/// # async fn example() -> Result<(), PublishError> {
+/// let publisher = Redis::new("redis://localhost").publisher();
+/// publisher.publish("orders", &Envelope::new("{}").id("order-1")).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct RedisPublisher {
     broker: Redis,
@@ -27,7 +43,14 @@ pub struct RedisPublisher {
 }
 
 impl Redis {
-    /// A publisher that waits until the server has the message. Connects with its first one.
+    /// Creates a publisher, which connects on first use.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Redis;
+    /// let publisher = Redis::new("redis://localhost").publisher();
+    /// ```
     #[must_use]
     pub fn publisher(&self) -> RedisPublisher {
         RedisPublisher {
@@ -39,7 +62,15 @@ impl Redis {
 }
 
 impl RedisPublisher {
-    /// How long to wait for a connection and the server's answer. The default is 30 seconds.
+    /// Sets how long a publish waits for a connection and the server's response. Defaults to 30 seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::brokers::Redis;
+    /// let publisher = Redis::new("redis://localhost").publisher().confirm_timeout(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -58,7 +89,7 @@ impl RedisPublisher {
 
     async fn query(&self, adds: &Pipeline) -> Result<Vec<RedisResult<()>>, SourceError> {
         let mut responses = adds.query_async(&mut self.connection().await?).await;
-        // The client learns only now that the server has closed an idle connection. At worst this adds duplicates.
+        // The client only notices a closed idle connection when it uses it. At worst, the retry adds duplicates.
         if responses
             .as_ref()
             .is_err_and(RedisError::is_connection_dropped)
@@ -66,7 +97,7 @@ impl RedisPublisher {
             *self.connection.lock().await = None;
             responses = adds.query_async(&mut self.connection().await?).await;
         }
-        responses.map_err(|error| SourceError::new(format!("Redis did not answer: {error}")))
+        responses.map_err(|error| SourceError::new(format!("Redis did not respond: {error}")))
     }
 }
 
@@ -79,7 +110,7 @@ impl Publisher for RedisPublisher {
         responses.into_iter().collect()
     }
 
-    /// Adds all in one round trip.
+    /// Adds all entries in one round trip.
     async fn publish_all(
         &self,
         stream: &str,
@@ -98,7 +129,7 @@ impl Publisher for RedisPublisher {
             .await
             .unwrap_or_else(|_| {
                 Err(SourceError::new(format!(
-                    "Redis did not answer within {limit:?}"
+                    "Redis did not respond within {limit:?}"
                 )))
             });
         let responses: Vec<Result<(), Unpublished>> = match responses.map_err(Arc::new) {
@@ -111,7 +142,8 @@ impl Publisher for RedisPublisher {
                 .map(|_| Err(error.clone().into()))
                 .collect(),
         };
-        // After a fail-over the old primary still answers, with refusals. Whoever has the lock is connecting, or fails next.
+        // After a failover, the old primary stays connected but rejects writes, so reconnect. If the lock is taken, its
+        // holder is either connecting or about to fail too.
         if responses.iter().any(Result::is_err)
             && let Ok(mut slot) = self.connection.try_lock()
         {
@@ -126,7 +158,7 @@ impl Publisher for RedisPublisher {
 
 fn classify(error: RedisError) -> Unpublished {
     match error.code() {
-        // The key holds something else than a stream.
+        // The key holds a value that is not a stream.
         Some("WRONGTYPE") => Unpublished::Unroutable,
         Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
         _ => error.into(),

@@ -1,4 +1,4 @@
-//! What is wrong or risky about a server, by its answer to `INFO`: managed servers forbid `CONFIG`.
+//! Checks the server's version and eviction policy. Uses `INFO`, because managed servers forbid `CONFIG`.
 
 pub(super) struct ServerInfo(pub(super) String);
 
@@ -9,22 +9,25 @@ impl ServerInfo {
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
     }
 
-    /// Before version 7, `XAUTOCLAIM` does not name the entries that were trimmed.
+    /// Before Redis 7, `XAUTOCLAIM` does not return the ids of trimmed entries.
     pub(super) fn problem(&self) -> Option<String> {
         let version = self.get("redis_version")?;
         let major: u32 = version.split('.').next()?.parse().ok()?;
-        (major < 7).then(|| format!("Redis {version} is too old: use Redis 7 or newer, or Valkey"))
+        (major < 7).then(|| format!("Redis {version} is too old; use Redis 7 or newer, or Valkey"))
     }
 
     pub(super) fn warning(&self) -> Option<String> {
         let Some(policy) = self.get("maxmemory_policy") else {
-            return Some("Redis does not tell its `maxmemory-policy`: allow `INFO`, or see to it that it is `noeviction`".to_owned());
+            return Some(
+                "cannot read Redis's `maxmemory-policy`; allow `INFO`, or make sure that it is `noeviction`"
+                    .to_owned(),
+            );
         };
-        // The `volatile-*` policies take only keys that are set to expire anyway.
+        // The `volatile-*` policies only evict keys that have an expiry.
         (policy.starts_with("allkeys") && self.get("maxmemory") != Some("0")).then(|| {
             format!(
-                "with the `maxmemory-policy` `{policy}`, Redis can evict the stream with all that is not processed yet: \
-                 set it to `noeviction`"
+                "`maxmemory-policy` is `{policy}`, so Redis can evict the stream with its unprocessed entries; set it \
+                 to `noeviction`"
             )
         })
     }

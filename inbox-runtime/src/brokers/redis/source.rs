@@ -1,4 +1,4 @@
-//! A consumer group of a stream as a source: its options, their checks, and opening it.
+//! The Redis source: its options, their checks, and opening it.
 
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
@@ -21,39 +21,55 @@ use crate::brokers::common::{id_options, sole_reader};
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
 
-/// Well above the longest time for which a read blocks.
+/// Must be well above the time that a read can block.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A consumer group of a Redis stream as a source of messages; made by [`Redis::stream`].
+/// A source that reads a Redis stream as a member of a consumer group.
 ///
-/// It first reads what is pending under its [consumer name](Self::consumer_name), then new entries, and at least every 5
-/// seconds claims those whose [lease](Self::lease) is over. It has two connections, so that no ack waits behind a read. Redis
-/// cannot delay an entry, so retries wait in memory or are parked.
+/// Created by [`Redis::stream`]. The source first reads the entries that are pending under its [consumer
+/// name](Self::consumer_name), and then new entries. At least every 5 seconds, it also claims entries whose
+/// [lease](Self::lease) has expired. It uses two connections, so that acks do not wait behind a blocking read.
 ///
-/// # The envelope
+/// Redis cannot delay an entry, so retries wait in memory or are parked.
 ///
-/// The field `payload` is the payload, and all others are headers. `message-id`, `type`, `content-type`, `correlation-id`
-/// and `key` are also the properties of these names. The entry's own id gives the time, but never the message id: a producer
-/// that repeats an `XADD` gets another one.
+/// # Examples
 ///
-/// An entry without a [payload field](Self::payload_field) arrives as a JSON object of its fields. Redis knows no types, so
-/// `amount 100` becomes `{"amount":"100"}`. A value that is not UTF-8 is an array of bytes.
+/// ```
+/// use inbox_runtime::brokers::Redis;
 ///
-/// # A missing stream or group
+/// # fn example(pool: sqlx::PgPool) {
+/// let orders = Redis::new("redis://localhost").stream("orders", "billing");
+/// let builder = inbox_runtime::Inbox::builder(pool).source("orders", orders);
+/// # }
+/// ```
 ///
-/// Both are made, at the start and whenever they are lost. The new group begins at the oldest entry, so that nothing is
-/// skipped. That is refused if the entry is older than the inbox's retention, since it might be processed twice. To go on all
-/// the same, or to begin elsewhere, make the group yourself with `XGROUP CREATE`.
+/// # Envelope
+///
+/// The `payload` field is the payload, and all other fields are headers. The fields `message-id`, `type`,
+/// `content-type`, `correlation-id` and `key` also set the corresponding properties of the envelope. The entry id
+/// provides the time. It is never used as the message id, because a producer that retries `XADD` gets a new entry id.
+///
+/// If an entry has no [payload field](Self::payload_field), its payload is a JSON object of its fields. Redis values
+/// are untyped, so `amount 100` becomes `{"amount":"100"}`. A value that is not UTF-8 becomes an array of bytes.
+///
+/// # Missing stream or group
+///
+/// The source creates the stream and the group whenever they are missing, at startup or later. A new group starts at
+/// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, it could be processed
+/// twice, so the inbox refuses to open the source. To proceed anyway, or to start at another entry, create the group
+/// yourself with `XGROUP CREATE`.
 ///
 /// # Trimming
 ///
-/// An acked entry stays in the stream until you trim it, best by age (`XTRIM .. MINID`). Tell the builder that age as the
-/// [`redelivery_window`](crate::InboxBuilder::redelivery_window). Entries that are trimmed while they are pending are logged
-/// as an error; those that nobody has read yet go unnoticed. See also [what Redis can lose](Redis#what-redis-can-lose).
+/// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
+/// [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window). The source logs an error if pending
+/// entries are trimmed, but it cannot detect entries that are trimmed before they are read. See also
+/// [Durability](Redis#durability).
 ///
 /// # Permissions
 ///
-/// `~STREAM +@stream +eval`, `+select` for a database other than 0, and `+info` to check the server's version and eviction policy.
+/// The Redis user needs `~STREAM +@stream +eval`. Add `+select` for a database other than 0, and `+info` so that the
+/// source can check the server's version and eviction policy.
 #[derive(Debug, Clone)]
 pub struct RedisSource {
     broker: Redis,
@@ -63,7 +79,16 @@ pub struct RedisSource {
 }
 
 impl Redis {
-    /// A source of the entries of the stream at `key`, which the instances in the consumer group `group` share.
+    /// Creates a source that reads the stream at `key` as a member of the consumer group `group`.
+    ///
+    /// Instances that use the same group share the stream's entries.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Redis;
+    /// let orders = Redis::new("redis://localhost").stream("orders", "billing");
+    /// ```
     pub fn stream(&self, key: impl Into<String>, group: impl Into<String>) -> RedisSource {
         RedisSource {
             broker: self.clone(),
@@ -89,26 +114,55 @@ fn host_name() -> String {
 }
 
 impl RedisSource {
-    /// This instance's name in the group. The default is the host's name on Linux and Windows, and `inbox` elsewhere.
+    /// Sets this instance's name in the consumer group.
     ///
-    /// An instance that restarts under its name has its pending entries at once, without waiting for their lease. Two that
-    /// share a name lose nothing: the one that connects gets duplicates of what the other has in flight. Whenever a source
-    /// opens, it deletes the names that have nothing pending and have been idle for a lease.
+    /// Defaults to the host name on Linux and Windows, and to `inbox` elsewhere.
+    ///
+    /// An instance that restarts with the same name gets its pending entries immediately, without waiting for their
+    /// leases to expire. If two instances share a name, nothing is lost, but the one that connects receives duplicates
+    /// of the other's in-flight entries. When a source opens, it deletes the consumers that have no pending entries and
+    /// have been idle for longer than the lease.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// let orders = broker.stream("orders", "billing").consumer_name("billing-0");
+    /// # }
+    /// ```
     #[must_use]
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.group.consumer = name.into();
         self
     }
 
-    /// How long the entries of an instance that died wait until another claims them: from a second to an hour, 30 seconds
-    /// by default. It is renewed while they are in flight, so it limits no handler. Give all instances the same.
+    /// Sets how long the entries of a crashed instance wait before another instance claims them.
+    ///
+    /// Defaults to 30 seconds, and must be between 1 second and 1 hour. The source renews the leases of entries in
+    /// flight, so this does not limit how long a handler can run. Use the same value on all instances.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// let orders = broker.stream("orders", "billing").lease(std::time::Duration::from_secs(10));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.group.lease = lease;
         self
     }
 
-    /// The field that holds the payload. The default is `payload`.
+    /// Sets the name of the field that holds the payload. Defaults to `payload`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// let orders = broker.stream("orders", "billing").payload_field("data");
+    /// # }
+    /// ```
     #[must_use]
     pub fn payload_field(mut self, name: impl Into<String>) -> Self {
         self.payload_field = name.into();
@@ -118,7 +172,7 @@ impl RedisSource {
     id_options!("a CloudEvent's `source` and `id`, the field `message-id`.");
 
     async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
-        // It may be forbidden. A lost connection shows in the next command.
+        // `INFO` may be forbidden. If the connection was lost, the next command reports it.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
         let mut broker_info = BrokerInfo::new(self.capabilities())
@@ -128,13 +182,13 @@ impl RedisSource {
             && let Some(oldest) = self.group.oldest(conn).await?
         {
             let age = oldest.added_at().and_then(|time| time.elapsed().ok());
-            // Whole hours read better, and the retention's margin covers the rest.
+            // Whole hours are easier to read, and the retention's margin covers the remainder.
             let hours = age.unwrap_or_default().as_secs() / 3600;
             broker_info.capabilities.redelivery_window = Some(Duration::from_hours(hours));
             broker_info.capabilities.redelivery_setting = Some("XGROUP CREATE .. 0");
             broker_info.warnings.push(format!(
-                "{} is missing, so the stream is read from its oldest entry, provided that the retention reaches back to \
-                 it: to decide otherwise, make the group with `XGROUP CREATE`",
+                "{} does not exist, so the stream will be read from its oldest entry if that is within the retention; \
+                 to start elsewhere, create the group with `XGROUP CREATE`",
                 self.group
             ));
         }
@@ -142,7 +196,7 @@ impl RedisSource {
     }
 
     fn failed(&self, error: &RedisError) -> SourceError {
-        SourceError::new(format!("{} cannot be used: {error}", self.group))
+        SourceError::new(format!("cannot use {}: {error}", self.group))
     }
 }
 
@@ -171,11 +225,13 @@ impl Source for RedisSource {
         let group = &self.group;
         let mut problems = Vec::from_iter(self.broker.problem());
         if group.stream.is_empty() || group.name.is_empty() {
-            problems.push(format!("{group} lacks a name: give `Redis::stream` both"));
+            problems.push(format!(
+                "{group} has an empty name; pass a key and a group to `Redis::stream`"
+            ));
         }
         if !LEASES.contains(&group.lease) {
             problems.push(format!(
-                "the `lease` of {group} is {:?}: choose one from a second to an hour",
+                "the `lease` of {group} is {:?}; use a value from 1 second to 1 hour",
                 group.lease
             ));
         }
@@ -208,10 +264,10 @@ mod tests {
     fn wrong_settings_are_named_and_passwords_are_not() {
         let broker = Redis::new("redis://:hunter2@host");
         for (source, says) in [
-            (broker.stream("", "billing"), "lacks a name"),
-            (broker.stream("orders", ""), "lacks a name"),
+            (broker.stream("", "billing"), "has an empty name"),
+            (broker.stream("orders", ""), "has an empty name"),
             (broker.stream("a", "b").lease(Duration::ZERO), "is 0ns"),
-            (broker.stream("a", "b").lease(Duration::MAX), "to an hour"),
+            (broker.stream("a", "b").lease(Duration::MAX), "to 1 hour"),
             (
                 Redis::new("amqp://u:hunter2@h").stream("a", "b"),
                 "`amqp://u:***@h`",

@@ -33,7 +33,7 @@ pub(super) fn open(
     is_extended: bool,
     prefetch: NonZeroUsize,
 ) -> Assignment {
-    // Each request is billed, so it waits to fill up. That blocks a FIFO group.
+    // Each request is billed, so wait for batches to fill. Wait less on FIFO queues, where it blocks a group.
     let linger = Duration::from_millis(if is_fifo(&queue.url) { 5 } else { 50 });
     let options = PullOptions {
         lease: is_extended.then_some(visibility),
@@ -131,7 +131,7 @@ impl PullBroker for Consumer {
 }
 
 impl Consumer {
-    /// Ends the assignment and returns `true`, unless it has stopped: messages in flight must then remain settleable.
+    /// Ends the assignment and returns `true`, unless it is stopping and must still settle its messages in flight.
     fn fail(&self, error: String) -> bool {
         let is_running = !self.state.stopped.is_cancelled();
         if is_running {
@@ -140,7 +140,7 @@ impl Consumer {
         is_running
     }
 
-    /// Returns the latest receipt of the same message. If it was received again, only that one is sure to delete it.
+    /// Returns the message's latest receipt. After a redelivery, only that receipt is guaranteed to delete it.
     fn latest(&self, receipt: Receipt) -> Receipt {
         let is_later = |other: &Receipt| other.at > receipt.at && other.message == receipt.message;
         self.state.unsettled(is_later).pop().unwrap_or(receipt)
@@ -186,7 +186,7 @@ impl Consumer {
         let mut failures = results.iter().filter_map(|result| result.as_ref().err());
         if let Some(denial) = failures.find(|failure| failure.is_denial()) {
             self.fail(format!(
-                "deleting from `{}` is refused ({denial}): allow `sqs:DeleteMessage`",
+                "not permitted to delete from `{}` ({denial}); allow `sqs:DeleteMessage`",
                 self.queue.url
             ));
         }
@@ -216,7 +216,7 @@ impl Consumer {
             tracing::debug!(queue, messages = stale.len(), %error, "receipts have expired");
         }
         if let Some(error) = failed.first() {
-            tracing::warn!(queue, messages = failed.len(), %error, "messages were not {action}; they may come again");
+            tracing::warn!(queue, messages = failed.len(), %error, "messages were not {action}; expect duplicates");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The application's client, and what all requests through it have in common.
+//! The SQS client, and the error handling that all requests share.
 
 use std::error::Error;
 use std::fmt;
@@ -9,23 +9,28 @@ use aws_sdk_sqs::Client;
 use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::BatchResultErrorEntry;
 
-/// The most messages that one request sends, receives or settles.
+/// The maximum number of messages that one request can send, receive or settle.
 pub(super) const BATCH: usize = 10;
 
-/// Amazon SQS, through a client of `aws-sdk-sqs` 1.x. Region, credentials, TLS and retries are the client's.
+/// A handle to Amazon SQS that wraps an `aws-sdk-sqs` 1.x client.
+///
+/// Create a source with [`queue`](Self::queue) and a publisher with [`publisher`](Self::publisher). Configure the
+/// region, credentials, TLS and request retries on the client.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
 ///
 /// use inbox_runtime::brokers::Sqs;
-/// use inbox_runtime::{InboxBuilder, InboxDatabase};
 ///
-/// // `aws_sdk_sqs::Client::new(&aws_config::load_from_env().await)`
-/// fn with_orders<Db: InboxDatabase>(inbox: InboxBuilder<Db>, client: aws_sdk_sqs::Client) -> InboxBuilder<Db> {
-///     let orders = Sqs::new(client).queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
-///     // Longer than a queue and its dead-letter queue can keep a message: 14 days each.
-///     inbox.source("orders", orders).retention(Duration::from_hours(30 * 24))
-/// }
+/// # fn example(pool: sqlx::PgPool, client: aws_sdk_sqs::Client) {
+/// let orders = Sqs::new(client).queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
+/// let builder = inbox_runtime::Inbox::builder(pool)
+///     .source("orders", orders)
+///     // A queue and its dead-letter queue can each keep a message for up to 14 days.
+///     .retention(Duration::from_hours(30 * 24));
+/// # }
 /// ```
 #[derive(Clone)]
 pub struct Sqs {
@@ -33,7 +38,9 @@ pub struct Sqs {
 }
 
 impl Sqs {
-    /// Sends no request yet.
+    /// Wraps `client` without sending a request.
+    ///
+    /// You can create a client with `aws_sdk_sqs::Client::new(&aws_config::load_from_env().await)`.
     #[must_use]
     pub const fn new(client: Client) -> Self {
         Self { client }
@@ -46,12 +53,12 @@ impl fmt::Debug for Sqs {
     }
 }
 
-/// SQS demands this ending of FIFO queues, and forbids it to others.
+/// SQS requires this suffix for FIFO queues, and forbids it for others.
 pub(super) fn is_fifo(url: &str) -> bool {
     url.ends_with(".fifo")
 }
 
-/// The error's own text says only "service error", and its `Debug` quotes the whole response.
+/// Formats an error. Its `Display` only says "service error", and its `Debug` includes the whole response.
 pub(super) fn describe<E: Error + ProvideErrorMetadata + 'static>(error: &SdkError<E>) -> String {
     if let Some(code) = error.code() {
         return format!("{code}: {}", error.message().unwrap_or_default());
@@ -61,18 +68,18 @@ pub(super) fn describe<E: Error + ProvideErrorMetadata + 'static>(error: &SdkErr
     causes.join(": ")
 }
 
-/// Whether a permission is missing. The status does not tell: throttling has the same.
+/// Returns `true` if a permission is missing. The HTTP status is not enough, because throttling uses the same one.
 pub(super) fn is_denial(code: Option<&str>) -> bool {
     matches!(code, Some("AccessDenied" | "AccessDeniedException"))
 }
 
-/// Why an entry of a batch had no effect.
+/// The reason why an entry of a batch failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{why}")]
 pub(super) struct Failure {
     why: String,
     code: Option<String>,
-    /// The entry itself is at fault, so another try is useless.
+    /// Whether the entry itself is at fault, so that a retry would fail too.
     pub(super) is_final: bool,
 }
 
@@ -86,14 +93,14 @@ impl Failure {
     }
 
     pub(super) fn timed_out(limit: Duration) -> Self {
-        Self::temporary(format!("there was no answer within {limit:?}"))
+        Self::temporary(format!("SQS did not respond within {limit:?}"))
     }
 
     pub(super) fn is_denial(&self) -> bool {
         is_denial(self.code.as_deref())
     }
 
-    /// Whether a message that was to be sent is too large for its queue, or has what SQS cannot carry.
+    /// Returns `true` if an outgoing message is too large for its queue, or has content that SQS does not allow.
     pub(super) fn is_about_the_message(&self) -> bool {
         matches!(
             self.code.as_deref(),
@@ -101,7 +108,7 @@ impl Failure {
         )
     }
 
-    /// Whether the message was deleted or received again meanwhile. SQS also calls such a receipt an invalid parameter.
+    /// Returns `true` if the receipt is outdated. SQS may report that as an invalid parameter.
     pub(super) fn is_stale(&self) -> bool {
         let code = self.code.as_deref().unwrap_or_default();
         matches!(
@@ -126,7 +133,7 @@ impl From<BuildError> for Failure {
     }
 }
 
-/// The answer to the entry `id`. A request succeeds even if all its entries fail, and lists them in any order.
+/// Returns the result of entry `id`. A request succeeds even if all its entries fail, and lists them in any order.
 pub(super) fn entry_result<'a>(
     id: &str,
     mut successful: impl Iterator<Item = &'a str>,
@@ -139,6 +146,6 @@ pub(super) fn entry_result<'a>(
             is_final: entry.sender_fault,
         }),
         None if successful.any(|other| other == id) => Ok(()),
-        None => Err(Failure::temporary("the answer does not mention it")),
+        None => Err(Failure::temporary("the entry is missing from the response")),
     }
 }

@@ -1,4 +1,4 @@
-//! Messages of SQS as envelopes, and back.
+//! Converts between SQS messages and envelopes.
 
 use std::collections::HashMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,14 +23,14 @@ const CONTENT_TYPE: &str = "content-type";
 const CORRELATION_ID: &str = "correlation-id";
 const KEY: &str = "inbox-key";
 
-/// Says that the body stands for a payload that SQS cannot carry: `base64` or `empty`.
+/// Marks a body that encodes a payload that SQS does not allow. The value is `base64` or `empty`.
 const BODY: &str = "inbox-body";
 /// Holds the headers that cannot be attributes.
 const PACKED: &str = "inbox-headers";
 
 const MAX_ATTRIBUTES: usize = 10;
 
-/// The options of a source that shape its envelopes.
+/// The source options that affect envelopes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadOptions {
     pub(super) keeps_sns_envelopes: bool,
@@ -44,7 +44,7 @@ impl ReadOptions {
         let mut attributes: Vec<_> = attributes
             .map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))))
             .collect();
-        // A notification with attributes around it is not from SNS, but the payload of somebody who passes it on.
+        // SNS adds no attributes to a wrapped notification. With attributes, it is a payload that a producer forwarded.
         if attributes.is_empty()
             && !self.keeps_sns_envelopes
             && let Some(published) = sns::unwrap(&body)
@@ -78,9 +78,9 @@ pub(super) fn bytes_of(attribute: &MessageAttributeValue) -> &[u8] {
     }
 }
 
-/// An attribute of ours that cannot be read stays a header, for whoever looks at the dead letter.
+/// Builds an envelope. Invalid `inbox-*` attributes are kept as headers, so that they show in the dead letter.
 fn envelope(body: String, mut attributes: Vec<(String, Bytes)>) -> Envelope {
-    // The client's map has no stable order. Packed values of a name came after the one in its attribute.
+    // The client's map has no stable order. Packed values sort last, because they follow the attribute of their name.
     attributes.sort_by(|(one, _), (other, _)| (one == PACKED, one).cmp(&(other == PACKED, other)));
     let mut envelope = Envelope::new(body);
     for (name, value) in attributes {
@@ -111,7 +111,7 @@ fn unpack(json: &[u8], headers: &mut Headers) -> Option<()> {
     Some(())
 }
 
-/// The entry of a batch that publishes `envelope`.
+/// Returns the batch entry that publishes `envelope`.
 pub(super) fn entry(
     place: usize,
     envelope: &Envelope,
@@ -121,7 +121,7 @@ pub(super) fn entry(
     let mut attributes = HashMap::new();
     let key = envelope.key.as_deref().filter(|key| !key.is_empty());
     if is_fifo {
-        // Without an id, no other message is its copy.
+        // A message without an id gets a random one, so that SQS never drops it as a duplicate.
         let id = envelope.id.as_deref().filter(|id| !id.trim().is_empty());
         let id = id.map_or_else(|| fastrand::u128(..).to_string(), fifo_name);
         entry = entry
@@ -148,7 +148,7 @@ fn add_headers(
     envelope: &Envelope,
     attributes: &mut HashMap<String, MessageAttributeValue>,
 ) -> Result<(), BoxError> {
-    // Properties come first, so that other consumers always find them. Each replaces the headers of its name.
+    // Properties come first, so that they are always plain attributes. Each replaces any headers with the same name.
     let properties = [
         (MESSAGE_ID, &envelope.id),
         (TYPE, &envelope.message_type),
@@ -201,14 +201,14 @@ fn attribute(value: &[u8]) -> Result<MessageAttributeValue, BuildError> {
     }
 }
 
-/// SQS carries the characters of XML 1.0 (API reference, `SendMessage`).
+/// Returns `bytes` as text if SQS allows it. SQS allows the XML 1.0 characters (API reference, `SendMessage`).
 fn text(bytes: &[u8]) -> Option<&str> {
     let is_allowed = |c| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..);
     let text = str::from_utf8(bytes).ok()?;
     (!text.trim().is_empty() && text.chars().all(is_allowed)).then_some(text)
 }
 
-/// By the developer guide, "Message metadata".
+/// Follows the section "Message metadata" of the SQS developer guide.
 fn is_attribute_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
     let is_reserved = name.split_once('.').is_some_and(|(first, _)| {
@@ -222,7 +222,7 @@ fn is_attribute_name(name: &str) -> bool {
             .all(|part| !part.is_empty() && part.chars().all(is_allowed))
 }
 
-/// A group or a deduplication id is up to 128 visible ASCII characters.
+/// Hashes `name` unless it is a valid group or deduplication id, which has up to 128 visible ASCII characters.
 fn fifo_name(name: &str) -> String {
     if name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_graphic()) {
         name.to_owned()

@@ -1,4 +1,4 @@
-//! Amazon SQS, standard and FIFO queues.
+//! The adapter for Amazon SQS standard and FIFO queues.
 
 mod assignment;
 mod broker;

@@ -1,4 +1,4 @@
-//! Publishing to queues, in batches with a confirm for each message.
+//! Publishes to queues in batches, with a result for each message.
 
 use std::time::Duration;
 
@@ -12,34 +12,55 @@ use super::broker::{BATCH, Sqs, describe, entry_result, is_fifo};
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size};
 
-/// What every implementation of SQS takes in one request. A larger message goes alone, and fails alone.
+/// The request size that every SQS implementation accepts. A larger message is sent alone, so it fails alone.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// The largest message of SQS, with its attributes.
+/// The maximum size of a message, including its attributes.
 const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// Requests at a time to a standard queue.
+/// The maximum number of concurrent requests to a standard queue.
 const MAX_REQUESTS: usize = 8;
 
-/// Publishes to queues of SQS and waits until it has stored each message; made by [`Sqs::publisher`].
+/// A [`Publisher`] that sends messages to SQS queues and waits until SQS has stored them.
 ///
-/// The destination is a queue's URL; one that does not exist is [`Unroutable`](PublishError::Unroutable). It needs
-/// `sqs:SendMessage`. [`publish_all`](Publisher::publish_all) sends up to ten messages in a request.
+/// Created by [`Sqs::publisher`]. The destination is a queue URL. If the queue does not exist, publishing fails with
+/// [`Unroutable`](PublishError::Unroutable). The publisher needs the `sqs:SendMessage` permission.
+/// [`publish_all`](Publisher::publish_all) sends up to ten messages per request.
 ///
-/// | of the envelope | becomes |
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::Envelope;
+/// use inbox_runtime::brokers::{PublishError, Publisher, Sqs};
+///
+/// # async fn example(client: aws_sdk_sqs::Client, queue_url: &str) -> Result<(), PublishError> {
+/// let publisher = Sqs::new(client).publisher();
+/// publisher.publish(queue_url, &Envelope::new("{}").id("order-1")).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Message format
+///
+/// | Envelope | SQS message |
 /// |---|---|
-/// | id, type, content type, correlation id | the attributes `message-id`, `type`, `content-type`, `correlation-id` |
-/// | headers | attributes |
-/// | key | the attribute `inbox-key`, unless the message group says it |
-/// | a payload that SQS cannot carry | Base64, or `-` for none; the attribute `inbox-body` says `base64` or `empty` |
-/// | headers beyond ten attributes, repeated, empty or oddly named | the attribute `inbox-headers`: `[["name", "Base64"], ..]` |
+/// | id, type, content type, correlation id | The attributes `message-id`, `type`, `content-type`, `correlation-id` |
+/// | headers | Attributes |
+/// | key | The `inbox-key` attribute, unless the key equals the message group id |
+/// | a payload that SQS does not allow | A Base64 body, with the `inbox-body` attribute set to `base64` |
+/// | an empty payload | The body `-`, with the `inbox-body` attribute set to `empty` |
 ///
-/// An [`SqsSource`](crate::brokers::SqsSource) undoes all of that.
+/// Some headers cannot be attributes because they are repeated, are empty, have an invalid name, or exceed the limit of
+/// ten attributes. These are sent together in the `inbox-headers` attribute, as `[["name", "Base64 value"], ..]`. An
+/// [`SqsSource`](crate::brokers::SqsSource) restores the original envelope.
 ///
-/// In a FIFO queue the key is the message group; without one, a message is a group of its own. The id alone is the
-/// deduplication id, so for five minutes SQS confirms and drops whatever has the same id, **even with another type or
-/// payload**. Key and id are hashed if SQS would refuse them. Messages are sent in their order, but one that fails does not
-/// stop the next.
+/// # FIFO queues
+///
+/// The key becomes the message group id. A message without a key gets its own group. The message id becomes the
+/// deduplication id, so for five minutes SQS confirms and drops any message with the same id, **even if it has a
+/// different type or payload**. Keys and ids that SQS would reject are hashed.
+///
+/// Messages are sent in order, but a failed message does not stop the following ones.
 #[derive(Debug, Clone)]
 pub struct SqsPublisher {
     sqs: Sqs,
@@ -47,7 +68,15 @@ pub struct SqsPublisher {
 }
 
 impl Sqs {
-    /// A publisher that waits until SQS has stored the message.
+    /// Creates a publisher that uses this client.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs) {
+    /// let publisher = sqs.publisher();
+    /// # }
+    /// ```
     #[must_use]
     pub fn publisher(&self) -> SqsPublisher {
         SqsPublisher {
@@ -58,7 +87,15 @@ impl Sqs {
 }
 
 impl SqsPublisher {
-    /// How long to wait for the answer to a request, the client's retries included. The default is 30 seconds.
+    /// Sets how long a request waits for a response, including the client's retries. Defaults to 30 seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs) {
+    /// let publisher = sqs.publisher().confirm_timeout(std::time::Duration::from_secs(5));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -89,7 +126,7 @@ impl SqsPublisher {
                 Err(Unpublished::Invalid(describe(error)))
             }
             Ok(Err(error)) => Err(describe(error).into()),
-            Err(_) => Err(format!("there was no confirm within {limit:?}").into()),
+            Err(_) => Err(format!("SQS did not respond within {limit:?}").into()),
         };
         let places = batch.places.into_iter();
         places.map(|place| (place, confirm(place))).collect()
@@ -98,13 +135,13 @@ impl SqsPublisher {
 
 #[derive(Default)]
 struct Batch {
-    /// Of the entries, among the caller's envelopes.
+    /// The index of each entry in the caller's envelopes.
     places: Vec<usize>,
     entries: Vec<Entry>,
     bytes: usize,
 }
 
-/// The entry, and its size in bytes.
+/// Returns the entry and its size in bytes.
 fn checked_entry(
     place: usize,
     envelope: &Envelope,
@@ -116,7 +153,7 @@ fn checked_entry(
     let bytes = attributes.fold(entry.message_body.len(), |sum, (name, value)| {
         sum + name.len() + value.data_type.len() + message::bytes_of(value).len()
     });
-    check_size(bytes, MAX_MESSAGE_BYTES, "the limit of SQS")?;
+    check_size(bytes, MAX_MESSAGE_BYTES, "the SQS limit")?;
     Ok((entry, bytes))
 }
 

@@ -1,4 +1,4 @@
-//! A queue: its settings, and the long poll.
+//! Reads a queue's settings, and receives messages by long polling.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use serde_json::Value;
 
 use super::broker::{Sqs, describe, is_denial, is_fifo};
 
-/// From its receive on, a message cannot be hidden for longer, however often that is extended.
+/// The longest that a message can stay invisible after it is received, including extensions.
 pub(super) const MAX_VISIBILITY: Duration = Duration::from_hours(12);
 pub(super) const MAX_RETENTION: Duration = Duration::from_hours(14 * 24);
 
-/// How long an answer may take, beyond the wait of a long poll.
+/// How long a response may take, in addition to the wait of a long poll.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
@@ -30,7 +30,7 @@ pub(super) struct Settings {
     pub(super) retention: Duration,
     pub(super) max_message_bytes: Option<u64>,
     pub(super) max_receive_count: Option<u64>,
-    /// Its name.
+    /// The name of the dead-letter queue.
     pub(super) dead_letter_queue: Option<String>,
 }
 
@@ -40,9 +40,9 @@ impl Queue {
         settings.map_err(|error| unreadable(&self.url, &error))
     }
 
-    /// `None` if SQS will not tell: few consumers have any permission on their dead-letter queue.
+    /// Returns `None` if the queue is missing or access is denied, which is common for dead-letter queues.
     pub(super) async fn retention_of(&self, name: &str) -> Result<Option<Duration>, SourceError> {
-        // A dead-letter queue is always in the account and the region of its source.
+        // A dead-letter queue is always in the same account and region as its source queue.
         let (account, _) = self.url.rsplit_once('/').unwrap_or_default();
         let url = format!("{account}/{name}");
         match self.settings_at(&url).await {
@@ -82,19 +82,19 @@ impl Queue {
         wait: Duration,
         visibility: Duration,
     ) -> Result<Vec<Message>, String> {
-        // The client has no limit by default, and one that suits other requests would cut every long poll short.
+        // The client has no timeout by default, and one that suits other requests would cut every long poll short.
         let limits = TimeoutConfig::builder()
             .operation_attempt_timeout(wait.saturating_add(RESPONSE_TIMEOUT))
             .disable_operation_timeout()
             .disable_read_timeout();
-        // With it, the client's retry gets the messages of an answer that was lost, and their groups do not stand still.
+        // With an attempt id, the client's retry gets the messages of a lost response, so their groups are not blocked.
         let attempt = is_fifo(&self.url).then(|| fastrand::u128(..).to_string());
         let request = self.sqs.client.receive_message().queue_url(&self.url);
         let request = request
             .set_max_number_of_messages(limit.try_into().ok())
             .set_receive_request_attempt_id(attempt)
             .wait_time_seconds(seconds(wait))
-            // Stated, so that a change of the queue cannot shorten the lease unnoticed.
+            // Set explicitly, so that changing the queue's setting cannot silently shorten the lease.
             .visibility_timeout(seconds(visibility))
             .message_attribute_names("All")
             .message_system_attribute_names(System::ApproximateReceiveCount)
@@ -117,16 +117,16 @@ impl Queue {
 fn unreadable(url: &str, error: &SdkError<GetQueueAttributesError>) -> SourceError {
     SourceError::new(match error.as_service_error() {
         Some(error) if error.is_queue_does_not_exist() => format!(
-            "there is no queue `{url}`: create it, or correct its URL or the client's region"
+            "there is no queue `{url}`; create it, or correct its URL or the client's region"
         ),
         _ => format!(
-            "the attributes of `{url}` cannot be read ({})",
+            "failed to read the attributes of `{url}` ({})",
             describe(error)
         ),
     })
 }
 
-/// Whole seconds, rounded up.
+/// Converts to whole seconds, rounding up.
 pub(super) fn seconds(time: Duration) -> i32 {
     i32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i32::MAX)
 }

@@ -1,4 +1,4 @@
-//! The two requests that take receipts: deleting and hiding, each with an answer for every entry.
+//! The batch requests that delete messages and change their visibility, with a result for each entry.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +10,14 @@ use tokio::time::{sleep, timeout};
 use super::broker::{Failure, entry_result};
 use super::queue::{MAX_VISIBILITY, Queue, RESPONSE_TIMEOUT, seconds};
 
-/// Between the tries of an entry.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 
 pub(super) type EntryResults = Vec<Result<(), Failure>>;
 
-/// One receive of a message.
+/// One delivery of a message.
 #[derive(Debug, Clone)]
 pub(super) struct Receipt {
-    /// SQS's own id, which all receives of the message share.
+    /// SQS's `MessageId`, which all deliveries of the message share.
     pub(super) message: String,
     pub(super) handle: String,
     pub(super) at: Instant,
@@ -40,7 +39,7 @@ impl Queue {
         Ok(results.collect())
     }
 
-    /// Makes each message visible after its time, counted from now.
+    /// Makes each message visible after its delay.
     pub(super) async fn hide(
         &self,
         changes: Vec<(Receipt, Duration)>,
@@ -62,14 +61,14 @@ impl Queue {
     }
 }
 
-/// SQS refuses a time that ends beyond its limit, instead of granting what is left. Its clock started before ours.
+/// Caps the timeout, because SQS rejects one that ends after its limit. The margin covers SQS's earlier start.
 fn visibility(wanted: Duration, age: Duration) -> i32 {
     let left = MAX_VISIBILITY.saturating_sub(age + Duration::from_mins(1));
     seconds(wanted.min(left))
 }
 
-/// Sends one batch, and again those of its entries that failed through no fault of their own. The client never does
-/// that, because to it the request has succeeded.
+/// Sends one batch, and retries the entries that failed temporarily. The client does not retry them, because the
+/// request as a whole succeeded.
 pub(super) async fn with_retries<T: Clone, F: Future<Output = Result<EntryResults, Failure>>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,

@@ -1,12 +1,12 @@
-//! The JSON in which SNS wraps a message unless its subscription has raw delivery.
+//! Unwraps the JSON that SNS adds to a message when raw message delivery is off.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde_json::Value;
 
-/// The message and its attributes as they were published, if `body` is a notification.
+/// Returns the original message and its attributes if `body` is an SNS notification.
 pub(super) fn unwrap(body: &str) -> Option<(String, Vec<(String, Bytes)>)> {
-    // Other messages are not parsed for this.
+    // This check avoids parsing other messages.
     if !body.contains(r#""TopicArn""#) {
         return None;
     }

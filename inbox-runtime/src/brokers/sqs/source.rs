@@ -1,4 +1,4 @@
-//! A queue as a source: its options and their checks.
+//! The SQS source: its options and their checks.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -17,53 +17,80 @@ use crate::brokers::common::{id_options, sole_reader};
 
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
-/// Longer delays are parked: in SQS a message ages towards its deletion, and holds up its group.
+/// Messages with longer delays are parked. In SQS they would get closer to expiring, and block their FIFO group.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
-/// After so many receives the runtime hands a failed message back no more, whatever its `max_attempts`.
+/// After this many receives, the runtime no longer nacks a failed message, regardless of `max_attempts`.
 const MAX_RECEIVES: u32 = 5;
 
-/// A standard or FIFO queue of SQS as a source of messages; made by [`Sqs::queue`].
+/// A source that reads a standard or FIFO SQS queue.
 ///
-/// It needs `sqs:ReceiveMessage`, `sqs:DeleteMessage`, `sqs:ChangeMessageVisibility` and `sqs:GetQueueAttributes`.
+/// Created by [`Sqs::queue`]. The source needs the permissions `sqs:ReceiveMessage`, `sqs:DeleteMessage`,
+/// `sqs:ChangeMessageVisibility` and `sqs:GetQueueAttributes`.
 ///
-/// # What becomes of a message
+/// Each request returns at most ten messages, so a prefetch of a few dozen is faster and cheaper than a small one.
 ///
-/// It stays invisible while it is in flight, for up to the 12 hours that SQS allows. After a handler's failure it waits
-/// in SQS only if the delay is at most a minute, it was received fewer than five times, no other consumer shares it and
-/// the queue keeps messages for an hour or more. Otherwise it waits in memory or is parked.
+/// # Examples
 ///
-/// Once finished it is deleted together with up to nine others, and only a shutdown waits for that. A delete that fails
-/// is tried three times and logged; if the permission is missing, the source is reported as down and opened again. One
-/// that succeeds proves nothing, since SQS also confirms stale receipts. Whatever comes again is a duplicate.
+/// ```
+/// use inbox_runtime::brokers::Sqs;
 ///
-/// A request brings ten messages at most, so a prefetch of several tens is faster and cheaper.
+/// # fn example(pool: sqlx::PgPool, client: aws_sdk_sqs::Client, url: &str) {
+/// let orders = Sqs::new(client).queue(url);
+/// let builder = inbox_runtime::Inbox::builder(pool).source("orders", orders).prefetch(40);
+/// # }
+/// ```
 ///
-/// # The envelope
+/// # Deletes and retries
 ///
-/// Attributes are headers; `message-id`, `type`, `content-type` and `correlation-id` are also the properties of these
-/// names. The message group is the key. A FIFO queue's deduplication id is the header `sqs-deduplication-id`: an id only
-/// if the producer sets it, for otherwise it is a hash of the body.
+/// A message stays invisible while it is in flight, up to SQS's limit of 12 hours. When it is finished, the source
+/// deletes it in the background, in batches of up to ten. Shutdown waits for these deletes.
 ///
-/// A notification of SNS is unwrapped, so payload and id are the same with and without raw delivery. The wrapper leaves
-/// the headers `sns-message-id`, `sns-topic-arn` and `sns-subject`. Its signature is not checked: the queue's policy
-/// decides who may send. If the producer sends no id, leave raw delivery off and use `.id_header("sns-message-id")`: that
-/// finds SNS's own copies, though not a producer's retry.
+/// A delete is attempted up to three times, and a failure is logged. If the permission is missing, the source is
+/// reported as down and reopened. SQS also confirms deletes with stale receipts, so even a deleted message can be
+/// redelivered. The inbox then recognizes it as a duplicate.
+///
+/// When a handler fails, the message normally waits for its retry in memory or is parked. It waits in SQS only if all
+/// of these are true:
+///
+/// - The retry delay is at most a minute.
+/// - The message was received fewer than five times.
+/// - No other consumer shares the delivery.
+/// - The queue retains messages for at least an hour.
+///
+/// # Envelope
+///
+/// Message attributes become headers. The attributes `message-id`, `type`, `content-type` and `correlation-id` also set
+/// the corresponding properties of the envelope. The message group id becomes the key.
+///
+/// On a FIFO queue, the deduplication id is in the `sqs-deduplication-id` header. Use it as the message id only if the
+/// producer sets it, because otherwise it is a hash of the body.
+///
+/// # SNS
+///
+/// The source unwraps SNS notifications, so the payload and id are the same with and without raw message delivery.
+/// Unwrapping adds the headers `sns-message-id`, `sns-topic-arn` and `sns-subject`. The notification's signature is not
+/// verified, so restrict senders with the queue's access policy.
+///
+/// If the producer sends no id, leave raw message delivery off and use `.id_header("sns-message-id")`. This detects
+/// duplicates from SNS, but not a producer's retries.
 ///
 /// # FIFO queues
 ///
-/// The group is the ordering key, unless the handler has an `order_by`. As on every broker, **an inline handler's order
-/// ends with a failure**: messages of the group that were received already pass the one that waits, and all do once it
-/// is parked. [Stored mode](crate::guide::stored_mode) keeps the order through failures.
+/// The message group id is the ordering key for handlers that have no `order_by`. As with every broker, **an inline
+/// handler does not preserve order after a failure**. Messages of the group that were already received overtake the
+/// failed message, and once it is parked, all later messages do. [Stored mode](crate::guide::stored_mode) preserves
+/// order through failures.
 ///
-/// # What is checked
+/// # Checks
 ///
-/// At start-up and whenever the source is opened:
+/// At startup and each time the source opens, the inbox checks that:
 ///
-/// - The inbox's retention outlasts the queue's plus that of its dead-letter queue, from which messages can be moved back.
-///   Without `sqs:GetQueueAttributes` on the latter, the longest is assumed: 14 days.
-/// - `maxReceiveCount` exceeds 5, or the handlers' `max_attempts` if that is less. Leave room: crashes and shutdowns
-///   count too.
+/// - The inbox's retention is longer than the retention periods of the queue and its dead-letter queue combined,
+///   because messages can be moved back from the dead-letter queue. Without `sqs:GetQueueAttributes` on that queue, the
+///   inbox assumes the maximum of 14 days for it.
+/// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower. Leave a
+///   margin, because crashes and shutdowns also use up receives.
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
@@ -75,7 +102,16 @@ pub struct SqsSource {
 }
 
 impl Sqs {
-    /// A source of the messages in the queue at `url`, which must exist.
+    /// Creates a source that reads the queue at `url`. The queue must exist.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Sqs;
+    /// # fn example(sqs: Sqs) {
+    /// let orders = sqs.queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
+    /// # }
+    /// ```
     pub fn queue(&self, url: impl Into<String>) -> SqsSource {
         SqsSource {
             queue: Queue {
@@ -97,42 +133,95 @@ impl Sqs {
 impl SqsSource {
     id_options!("a CloudEvent's `source` and `id`, the attribute `message-id`.");
 
-    /// Takes SQS's own `MessageId` as the id, for producers that send none. That finds redeliveries only: a producer's
-    /// retry, a second copy from SNS and a message moved back from the dead-letter queue are **processed again**.
+    /// Uses the `MessageId` that SQS assigns as the message id, for producers that send no id.
+    ///
+    /// This only detects redeliveries. A producer's retry, a duplicate from SNS and a message moved back from the
+    /// dead-letter queue each get a new `MessageId`, so they are **processed again**.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// let orders = sqs.queue(url).id_from_sqs();
+    /// # }
+    /// ```
     #[must_use]
     pub fn id_from_sqs(mut self) -> Self {
         self.read_options.takes_id_of_sqs = true;
         self.id_from([IdSource::Property])
     }
 
-    /// Leaves notifications of SNS wrapped.
+    /// Passes SNS notifications to handlers with their JSON wrapper. By default, the source unwraps them.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// let orders = sqs.queue(url).keep_sns_envelopes();
+    /// # }
+    /// ```
     #[must_use]
     pub const fn keep_sns_envelopes(mut self) -> Self {
         self.read_options.keeps_sns_envelopes = true;
         self
     }
 
-    /// How long a poll waits for messages: 1 to 20 seconds, by default 20.
+    /// Sets how long a long poll waits for messages. Defaults to 20 seconds, and must be between 1 and 20 seconds.
     ///
-    /// A poll is given up 5 seconds after that, whatever time-outs the client has. When the client's retries are used up
-    /// too, the source is opened again, and what was in flight is made visible after this time, if SQS can be reached.
-    /// SQS may still give messages to such a poll, or to the last ones of a process that has ended; they come again after
-    /// the visibility timeout.
+    /// A poll times out 5 seconds after this wait, regardless of the client's timeouts. If the client's retries fail
+    /// too, the source reopens. If it can still reach SQS, it makes its in-flight messages visible again after this
+    /// wait.
+    ///
+    /// SQS may still deliver messages to a poll that timed out, or whose process has exited. Those messages are
+    /// redelivered after the visibility timeout.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// let orders = sqs.queue(url).wait_time(Duration::from_secs(5));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn wait_time(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// How long the messages of a process that died stay invisible: 1 second to 12 hours. The default is the queue's.
+    /// Sets the visibility timeout, which is how long the messages of a crashed process stay invisible.
+    ///
+    /// Defaults to the queue's `VisibilityTimeout`, and must be between 1 second and 12 hours.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// let orders = sqs.queue(url).visibility_timeout(Duration::from_secs(60));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn visibility_timeout(mut self, timeout: Duration) -> Self {
         self.visibility = Some(timeout);
         self
     }
 
-    /// Does not extend the visibility timeout. What is not settled in time is delivered again, which is safe but
-    /// wasteful. The inbox refuses to start if a handler may run for longer.
+    /// Disables the automatic extension of the visibility timeout for messages in flight.
+    ///
+    /// SQS then redelivers any message that is not settled in time, which is safe but wasteful. The inbox refuses to
+    /// start if a handler may run longer than the visibility timeout.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// let orders = sqs.queue(url).without_extension();
+    /// # }
+    /// ```
     #[must_use]
     pub const fn without_extension(mut self) -> Self {
         self.is_extended = false;
@@ -153,7 +242,7 @@ impl SqsSource {
         capabilities
     }
 
-    /// How long a message can lie in the dead-letter queue, and what the whole window is then called.
+    /// Returns the dead-letter queue's retention period, and the name of the combined window for error messages.
     async fn dead_letter_retention(
         &self,
         name: Option<&str>,
@@ -165,7 +254,7 @@ impl SqsSource {
             Some(time) => (time, "MessageRetentionPeriod, plus the dead-letter queue's"),
             None => (
                 MAX_RETENTION,
-                "MessageRetentionPeriod, plus 14 days for a dead-letter queue that refuses sqs:GetQueueAttributes",
+                "MessageRetentionPeriod, plus 14 days for a dead-letter queue that denies sqs:GetQueueAttributes",
             ),
         })
     }
@@ -195,7 +284,8 @@ impl Source for SqsSource {
         let url = &self.queue.url;
         if !url.starts_with("https://") && !url.starts_with("http://") {
             problems.push(format!(
-                "`{url}` is not the URL of a queue: give `Sqs::queue` one like `https://sqs.REGION.amazonaws.com/ACCOUNT/NAME`"
+                "`{url}` is not the URL of a queue; pass `Sqs::queue` a URL like \
+                 `https://sqs.REGION.amazonaws.com/ACCOUNT/NAME`"
             ));
         }
         for (option, time, max) in [
@@ -204,7 +294,7 @@ impl Source for SqsSource {
         ] {
             if let Some(time) = time.filter(|time| time.as_secs() == 0 || *time > max) {
                 problems.push(format!(
-                    "{option}({time:?}) is out of range: give 1s to {max:?}"
+                    "{option}({time:?}) is out of range; use a value from 1s to {max:?}"
                 ));
             }
         }
@@ -231,8 +321,8 @@ impl Source for SqsSource {
         let mut problems = Vec::new();
         if visibility.is_zero() {
             problems.push(
-                "the queue's `VisibilityTimeout` is 0, so a message in flight would be delivered again and again: raise \
-                 it, or give the source a `.visibility_timeout(..)`"
+                "the queue's `VisibilityTimeout` is 0, so messages in flight would be redelivered continuously; raise \
+                 it, or set `.visibility_timeout(..)` on the source"
                     .to_owned(),
             );
         }
@@ -242,8 +332,8 @@ impl Source for SqsSource {
             .filter(|count| *count <= attempts)
         {
             problems.push(format!(
-                "the queue's `maxReceiveCount` is {count}, so SQS could move a message away before its first {attempts} attempts \
-                 are over: raise it above {attempts}, or lower the handlers' `max_attempts`"
+                "the queue's `maxReceiveCount` is {count}, so SQS could move a message to its dead-letter queue before \
+                 {attempts} attempts have finished; raise it above {attempts}, or lower the handlers' `max_attempts`"
             ));
         }
         Ok(BrokerInfo::new(capabilities).problems(problems))

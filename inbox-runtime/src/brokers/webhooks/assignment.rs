@@ -1,6 +1,6 @@
-//! Requests that wait for their disposition, and the assignments that deliver them.
+//! Requests that wait to be settled, and the assignments that deliver them.
 //!
-//! A request is here exactly as long as its peer waits, so nothing piles up while the runtime stands still.
+//! A request is kept only while its peer waits for the response, so requests do not pile up if the runtime stalls.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -16,12 +16,12 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::brokers::common::{lock, next_token};
 
-/// How long a request waits for the source to open: server and inbox start side by side.
+/// How long a request waits for the source to open, because the server and the inbox start concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Outcome = (Disposition, Option<Reply>);
 
-/// The requests of one endpoint, by their tokens.
+/// The requests of one endpoint, keyed by token.
 #[derive(Default)]
 pub(super) struct Requests {
     state: Mutex<State>,
@@ -33,19 +33,19 @@ struct State {
     queued: BTreeMap<u64, (Envelope, oneshot::Sender<Outcome>)>,
     delivered: BTreeMap<u64, Delivered>,
     last_delivered: u64,
-    /// Assignments that still take requests.
+    /// The number of assignments that still accept requests.
     open_assignments: usize,
 }
 
 struct Delivered {
     peer: oneshot::Sender<Outcome>,
     reply: Option<Reply>,
-    /// Its place in the prefetch, which also says whose it is.
+    /// The request's prefetch slot, which also identifies the assignment that owns it.
     slot: OwnedSemaphorePermit,
 }
 
 impl Requests {
-    /// Waits for the disposition; `None` if no assignment is there to give one. Dropping the future voids the delivery.
+    /// Waits for the disposition, or returns `None` if no assignment is open. Dropping the future revokes the delivery.
     pub(super) async fn submit(&self, envelope: Envelope) -> Option<Outcome> {
         let (peer, mut outcome) = oneshot::channel();
         let (waiting, is_open) = {
@@ -86,7 +86,7 @@ impl Requests {
     }
 }
 
-/// Takes a request out when its peer waits no longer.
+/// A guard that removes a request when its peer stops waiting.
 struct Waiting<'a> {
     requests: &'a Requests,
     number: u64,
@@ -174,7 +174,7 @@ impl Session {
         }
         let request = state.delivered.remove(&number);
         drop(state);
-        // That a peer has left is ordinary, and leaves nothing to do.
+        // It is not an error if the peer has disconnected.
         if let Some(request) = request {
             let _ = request.peer.send((disposition, request.reply));
         }

@@ -8,32 +8,39 @@ use sha2::{Digest as _, Sha256};
 
 use super::response::Rejection;
 
-/// The header in which the handler of an idempotent endpoint finds the caller's name. A client cannot set it.
+/// The name of the header that passes the caller's name to the handler of an idempotent endpoint.
+///
+/// Clients cannot set this header.
 pub const CALLER: &str = "inbox-caller";
 
-/// The header in which the handler of an idempotent endpoint finds path and query, whole and not decoded:
-/// `/v1/accounts/7/payments?notify=1`. A client cannot set it.
+/// The name of the header that passes the request's path and query to the handler of an idempotent endpoint.
+///
+/// The value is complete and not percent-decoded, such as `/v1/accounts/7/payments?notify=1`. Clients cannot set this
+/// header.
 pub const PATH: &str = "inbox-path";
 
 const MAX_KEY_BYTES: usize = 255;
 
-/// An envelope with id, type, [`CALLER`] and [`PATH`].
+/// Returns an envelope with the id, the type, and the [`CALLER`] and [`PATH`] headers.
 pub(super) fn identify(request: &Parts, caller: Option<String>) -> Result<Envelope, Rejection> {
     let Some(caller) = caller.filter(|name| !name.is_empty()) else {
         return Err(Rejection::new(
             StatusCode::UNAUTHORIZED,
-            "the caller is not known",
+            "the caller is not authenticated",
         ));
     };
     let key = key(request).ok_or_else(|| {
-        Rejection::invalid(format!("send one header `Idempotency-Key` with 1 to {MAX_KEY_BYTES} ASCII characters, such as a UUID"))
+        Rejection::invalid(format!(
+            "send one `Idempotency-Key` header with 1 to {MAX_KEY_BYTES} ASCII characters, such as a UUID"
+        ))
     })?;
     let method = request.method.as_str();
     let path = request
         .uri
         .path_and_query()
         .map_or("", PathAndQuery::as_str);
-    // Claims are stored under this id, so its form must not change. The lengths keep (`ab`, `c`) and (`a`, `bc`) apart.
+    // Claims are stored under this id, so its format must not change. The lengths distinguish (`ab`, `c`) from (`a`,
+    // `bc`).
     let mut id = Sha256::new();
     for part in [&caller, method, path, &key] {
         id.update((part.len() as u64).to_be_bytes());
@@ -46,7 +53,7 @@ pub(super) fn identify(request: &Parts, caller: Option<String>) -> Result<Envelo
         .header(PATH, path.to_owned()))
 }
 
-/// The draft wants the key in quotes, and most clients send it bare.
+/// The draft requires a quoted key, but most clients send it unquoted.
 fn key(request: &Parts) -> Option<String> {
     let mut values = request.headers.get_all("idempotency-key").iter();
     let text = values.next()?.to_str().ok()?;
@@ -58,7 +65,7 @@ fn key(request: &Parts) -> Option<String> {
     (is_usable && values.next().is_none()).then_some(key)
 }
 
-/// A string of RFC 8941, section 3.3.3, from behind its first quote.
+/// Parses a string (RFC 8941, section 3.3.3), starting after its opening quote.
 fn unquoted(rest: &str) -> Option<String> {
     let (mut characters, mut text) = (rest.chars(), String::new());
     loop {

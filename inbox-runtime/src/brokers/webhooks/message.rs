@@ -1,4 +1,4 @@
-//! Proves who made a request, and turns it into an envelope.
+//! Authenticates a request and converts it to an envelope.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ pub(super) fn envelope(
         Access::Sender(scheme) => verified(&**scheme, request, sent, settings.max_body)?,
         Access::Client(caller) => {
             let mut envelope = client::identify(request, caller(request))?;
-            // A repeat must be the same payload, and gzip may write the time into it.
+            // A retry must have the same payload, but gzip may include a timestamp.
             envelope.payload = inflated(&sent, settings.max_body)?;
             envelope
         }
@@ -46,7 +46,7 @@ pub(super) fn envelope(
     Ok(envelope)
 }
 
-/// The payload of the result is the very bytes that were verified.
+/// Verifies the signature. The returned payload is exactly the bytes that were verified.
 fn verified(
     scheme: &dyn Scheme,
     request: &Parts,
@@ -68,7 +68,7 @@ fn inflated(sent: &Envelope, limit: usize) -> Result<Bytes, Rejection> {
     })
 }
 
-/// Envelopes are stored, and credentials travel under any name. So only what is known or asked for is kept.
+/// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
 fn is_kept(settings: &Settings, name: &str) -> bool {
     match name {
         CONTENT_ENCODING | client::CALLER | client::PATH => false,

@@ -1,6 +1,6 @@
-//! HTTP requests as a source: webhooks, and idempotent endpoints of your own API.
+//! Sources that receive HTTP requests: webhooks, and idempotent endpoints of your own API.
 //!
-//! Start from [`Webhook`], or from the [guide](crate::guide::webhooks).
+//! Start with [`Webhook`] or the [guide](crate::guide::webhooks).
 
 mod assignment;
 mod client;

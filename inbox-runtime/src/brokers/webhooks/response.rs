@@ -1,4 +1,4 @@
-//! What a request is answered.
+//! Builds HTTP responses.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use inbox_core::{Disposition, Peer, Reply, UnreadablePayload};
 
 use super::scheme::SignatureError;
 
-/// Why a request was not taken, sent as `application/problem+json` (RFC 9457).
+/// The reason for rejecting a request, sent as `application/problem+json` (RFC 9457).
 pub(super) struct Rejection {
     pub(super) status: StatusCode,
-    /// It is logged, so it quotes nothing of the request.
+    /// This is logged, so it must not quote the request.
     pub(super) detail: String,
     retry_after: Option<Duration>,
 }
@@ -76,7 +76,7 @@ impl IntoResponse for Rejection {
     }
 }
 
-/// The response to a request that the runtime has settled. Only an ack can make it a success.
+/// Returns the response to a settled request. Only an ack can produce a success.
 pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>) -> Response {
     let delay = match (disposition, &reply) {
         (Disposition::Ack, Some(Reply::Response(stored))) => return to_http(stored),
@@ -89,7 +89,7 @@ pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>
         Some(Reply::Rejected) => Rejection::invalid("the request was rejected"),
         Some(Reply::PayloadMismatch) => Rejection::new(
             StatusCode::UNPROCESSABLE_ENTITY,
-            "this `Idempotency-Key` was used with another body",
+            "this `Idempotency-Key` was already used with a different body",
         ),
         Some(Reply::InProgress) if peer == Peer::Client => Rejection::new(
             StatusCode::CONFLICT,
@@ -108,7 +108,7 @@ pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>
 fn to_http(stored: &inbox_core::Response) -> Response {
     let mut response = Response::builder().status(stored.status);
     for (name, value) in stored.headers.iter() {
-        // The server frames the body: a wrong length would garble the connection.
+        // The server sets these itself, because a wrong length would corrupt the connection.
         if CONTENT_LENGTH != name && TRANSFER_ENCODING != name {
             response = response.header(name, value);
         }
@@ -116,7 +116,7 @@ fn to_http(stored: &inbox_core::Response) -> Response {
     match response.body(Body::from(stored.body.clone())) {
         Ok(response) => response,
         Err(_) => {
-            let detail = "the request was processed, but the status or a header of its answer is not valid HTTP";
+            let detail = "the request was processed, but the status or a header of its response is not valid HTTP";
             tracing::error!(?stored, "{detail}");
             Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
         }

@@ -1,4 +1,4 @@
-//! One request from its first byte to its response, within the limits of time and memory.
+//! Handles one request, and enforces the time and memory limits.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,10 +19,10 @@ use super::response::{self, Rejection};
 use super::settings::Settings;
 use crate::brokers::common::lock;
 
-/// So much of a body is read without asking for room, so that strangers who fill it cannot keep ordinary requests out.
+/// Bodies up to this size need no reservation, so attackers who fill the buffer cannot block ordinary requests.
 const SMALL_BODY: usize = 64 << 10;
 
-/// What a waiting request counts as at least, which bounds their number.
+/// The minimum size charged for a waiting request, which limits their number.
 const MIN_WEIGHT: usize = 16 << 10;
 
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
@@ -52,11 +52,11 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(
 struct Route {
     settings: Settings,
     requests: Arc<Requests>,
-    /// Room, in bytes, for bodies that are not verified yet.
+    /// The byte budget for bodies that are not verified yet.
     arriving: Semaphore,
-    /// Room, in bytes, for requests that wait for their disposition.
+    /// The byte budget for requests that wait to be settled.
     waiting: Semaphore,
-    /// The recent ones.
+    /// The statuses that were recently logged as warnings.
     warnings: Mutex<Vec<(StatusCode, Instant)>>,
 }
 
@@ -70,7 +70,7 @@ impl Route {
         let body = timeout(settings.body_timeout, self.read(body))
             .await
             .map_err(|_| {
-                Rejection::new(StatusCode::REQUEST_TIMEOUT, "the body came too slowly")
+                Rejection::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the body")
             })??;
         let envelope = message::envelope(settings, &request, body)?;
 
@@ -85,13 +85,13 @@ impl Route {
         Ok(response::settled(settings.peer(), disposition, reply))
     }
 
-    /// Takes room for the bytes that have come, not for those that are announced.
+    /// Reads the body. Reserves memory for the bytes received, not for the declared length.
     async fn read(&self, mut body: Body) -> Result<Bytes, Rejection> {
         let limit = self.settings.max_body;
         let too_large = || {
             Rejection::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the body has more than {limit} bytes"),
+                format!("the body is larger than {limit} bytes"),
             )
         };
         if body.size_hint().lower() > limit as u64 {
@@ -99,7 +99,7 @@ impl Route {
         }
         let (mut bytes, mut room) = (Vec::new(), reserve(&self.arriving, 0)?);
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Rejection::invalid("the body broke off"))?;
+            let frame = frame.map_err(|_| Rejection::invalid("the body is incomplete"))?;
             let data = frame.into_data().unwrap_or_default();
             let length = bytes.len() + data.len();
             if length > limit {
@@ -113,7 +113,7 @@ impl Route {
         Ok(bytes.into_boxed_slice().into())
     }
 
-    /// Warns once a minute per status: a wrong secret must be seen, and a stranger must not fill the log.
+    /// Warns once a minute per status, so that a wrong secret is visible but an attacker cannot flood the log.
     fn reject(&self, rejection: Rejection) -> Response {
         let (path, status, why) = (
             &self.settings.path,
@@ -121,9 +121,9 @@ impl Route {
             &rejection.detail,
         );
         if self.should_log(rejection.status) {
-            tracing::warn!(path, status, why, "a request was refused");
+            tracing::warn!(path, status, why, "rejected a request");
         } else {
-            tracing::debug!(path, status, why, "a request was refused");
+            tracing::debug!(path, status, why, "rejected a request");
         }
         rejection.into_response()
     }

@@ -1,29 +1,51 @@
-//! How a sender signs its requests, and where it puts their id and type.
+//! The trait for signature schemes, and its error.
 
 use axum::http::request::Parts;
 use inbox_core::{Envelope, IdSource};
 
-/// How a sender signs its requests, and where it puts their id and type.
+/// A sender's way of signing webhooks and of transmitting their id and type.
 ///
-/// For a sender that is not among the implementors, try [`HmacHeader`](crate::brokers::webhooks::HmacHeader) first.
+/// Before you implement this trait, check whether [`HmacHeader`](crate::brokers::webhooks::HmacHeader) fits your
+/// sender.
+///
+/// # Examples
+///
+/// ```
+/// use axum::http::request::Parts;
+/// use inbox_runtime::brokers::webhooks::{Scheme, SignatureError};
+///
+/// # fn is_valid_signature(_: &[u8], _: &[u8]) -> bool { false }
+/// struct Bank;
+///
+/// impl Scheme for Bank {
+///     fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
+///         let signature = request.headers.get("x-signature").ok_or(SignatureError::Malformed)?;
+///         is_valid_signature(signature.as_bytes(), body).then_some(()).ok_or(SignatureError::Mismatch)
+///     }
+/// }
+/// ```
 pub trait Scheme: Send + Sync + 'static {
-    /// Proves that the sender made this request. Compare signatures in constant time.
+    /// Verifies that the request comes from the sender.
     ///
-    /// `request.uri` is the whole one, also in a nested router.
+    /// Compare signatures in constant time. `request.uri` is the full URI, even in a nested router.
     ///
     /// # Errors
     ///
-    /// [`SignatureError`] is answered with 401.
+    /// Returns a [`SignatureError`] if the request is not authentic. The endpoint then responds with 401.
     fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError>;
 
-    /// Whether the sender signs a body before it compresses it. Then it is inflated first, and verified and stored in
-    /// that form. By default the bytes are verified and stored as they came.
+    /// Returns `true` if the sender signs the body before compressing it.
+    ///
+    /// In that case, the body is decompressed before it is verified and stored. Defaults to `false`, which verifies and
+    /// stores the bytes as they were received.
     fn signs_inflated(&self) -> bool {
         false
     }
 
-    /// Where the id is, in order. The default: the header `webhook-id`, then the CloudEvents attributes.
-    /// [`IdSource::Property`] is what [`describe`](Self::describe) sets.
+    /// Returns the places to look for the message id, in order.
+    ///
+    /// Defaults to the `webhook-id` header, then the CloudEvents attributes. [`IdSource::Property`] refers to the id
+    /// that [`describe`](Self::describe) sets.
     fn id_sources(&self) -> Vec<IdSource> {
         vec![
             IdSource::Header("webhook-id".to_owned()),
@@ -31,38 +53,39 @@ pub trait Scheme: Send + Sync + 'static {
         ]
     }
 
-    /// Adds to the envelope of a verified request: its type, an id from its body, headers for handlers. Envelopes are
-    /// stored, so add no credentials.
+    /// Adds information from a verified request to its envelope, such as the type, an id from the body, or headers.
+    ///
+    /// Envelopes are stored, so do not add credentials. The default implementation adds nothing.
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {
         let _ = (request, envelope);
     }
 
-    /// What is wrong with the configuration, for `build()` to report. Never quote a secret.
+    /// Returns the scheme's configuration errors, which `build()` reports. They must not contain secrets.
     fn problems(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// Why a request is not taken for the sender's.
+/// The reason why a request failed signature verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignatureError {
-    /// The signature, or something that it covers, is missing or cannot be read.
-    #[error("a header of the signature is missing or malformed")]
+    /// The signature, or a header that it covers, is missing or cannot be parsed.
+    #[error("a signature header is missing or malformed")]
     Malformed,
-    /// It was made with another secret, or of other bytes.
+    /// The signature was made with a different secret or for different content.
     #[error(
-        "the signature does not match: the secret is another one, or the body was changed on the way"
+        "the signature does not match: the secret is wrong, or the body was modified in transit"
     )]
     Mismatch,
-    /// It matches, but its time is too far from this machine's.
+    /// The signature matches, but its timestamp is too far from this machine's clock.
     #[error(
-        "the time of the signature is outside the tolerance: the request is old, or a clock is wrong"
+        "the signature's timestamp is outside the tolerance: the request is old, or a clock is wrong"
     )]
     Expired,
 }
 
-/// Takes every request.
+/// Accepts every request.
 pub(super) struct Unverified;
 
 impl Scheme for Unverified {
@@ -71,12 +94,12 @@ impl Scheme for Unverified {
     }
 }
 
-/// The first value of a header, if it is UTF-8.
+/// Returns the first value of a header, if it is UTF-8.
 pub(super) fn header<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
     str::from_utf8(request.headers.get(name)?.as_bytes()).ok()
 }
 
-/// Copies the headers whose lower-case name is `wanted`, unless the envelope has them already.
+/// Copies the headers whose lowercase name is `wanted`, unless the envelope already has them.
 pub(super) fn copy_headers(
     request: &Parts,
     envelope: &mut Envelope,

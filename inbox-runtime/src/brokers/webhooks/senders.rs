@@ -13,12 +13,20 @@ use sha2::Sha256;
 
 use super::scheme::{Scheme, SignatureError, copy_headers, header};
 
-/// That of the senders' own libraries.
+/// Matches the senders' own libraries.
 const TOLERANCE: Duration = Duration::from_mins(5);
 
 macro_rules! or_secret {
     () => {
-        /// Accepts this secret too, while one replaces the other.
+        /// Adds another accepted secret, so that you can rotate secrets without rejecting requests.
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # use inbox_runtime::brokers::webhooks::Stripe;
+        /// # let (new_secret, old_secret) = ("whsec_new", "whsec_old");
+        /// let scheme = Stripe::new(new_secret).or_secret(old_secret);
+        /// ```
         #[must_use]
         pub fn or_secret(mut self, secret: impl AsRef<[u8]>) -> Self {
             self.secrets.add(secret.as_ref());
@@ -29,7 +37,17 @@ macro_rules! or_secret {
 
 macro_rules! tolerance {
     () => {
-        /// How far the signed time may be from this machine's, either way. Default 5 minutes, at least a second.
+        /// Sets how far the signed timestamp may differ from this machine's clock, in either direction.
+        ///
+        /// Defaults to 5 minutes, and must be at least 1 second.
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # use inbox_runtime::brokers::webhooks::Stripe;
+        /// # let secret = "whsec_secret";
+        /// let scheme = Stripe::new(secret).tolerance(std::time::Duration::from_secs(60));
+        /// ```
         #[must_use]
         pub const fn tolerance(mut self, tolerance: Duration) -> Self {
             self.tolerance = Tolerance(tolerance);
@@ -38,9 +56,18 @@ macro_rules! tolerance {
     };
 }
 
-/// [Standard Webhooks](https://www.standardwebhooks.com) with symmetric signatures (`v1`), also under Svix's header names.
+/// The [Standard Webhooks](https://www.standardwebhooks.com) scheme with symmetric (`v1`) signatures.
 ///
-/// Id, time and body are signed. The id is the header `webhook-id` or `svix-id`, the type is `type` in the body.
+/// It also accepts Svix's header names. The signature covers the id, the timestamp and the body. The message id is the
+/// `webhook-id` or `svix-id` header, and the message type is the body's `type` field.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook};
+/// # let secret = "whsec_c2VjcmV0";
+/// let webhook = Webhook::new("/events", StandardWebhooks::new(secret));
+/// ```
 #[derive(Debug, Clone)]
 pub struct StandardWebhooks {
     secrets: Secrets,
@@ -53,7 +80,7 @@ impl StandardWebhooks {
         ["svix-id", "svix-timestamp", "svix-signature"],
     ];
 
-    /// `secret` is Base64, with or without `whsec_` in front.
+    /// Creates the scheme from a Base64 secret, with or without the `whsec_` prefix.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
         let secrets = Secrets::encoded(secret.as_ref(), |secret| {
@@ -72,7 +99,7 @@ impl StandardWebhooks {
 
 impl Scheme for StandardWebhooks {
     fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
-        // In the order of `id_sources`, so that the id that is claimed is the one that was signed.
+        // Use the order of `id_sources`, so that the claimed id is the signed one.
         let names = Self::HEADERS
             .iter()
             .find(|[id, ..]| request.headers.contains_key(*id));
@@ -95,7 +122,7 @@ impl Scheme for StandardWebhooks {
     }
 
     fn describe(&self, _: &Parts, envelope: &mut Envelope) {
-        // The body of such an event is its data, and its own type is found anyway.
+        // The body of a structured CloudEvent is its `data`, and the event already has a type.
         if !envelope.is_structured_cloud_event() {
             envelope.message_type = envelope.text_at("/type");
         }
@@ -109,9 +136,18 @@ impl Scheme for StandardWebhooks {
     }
 }
 
-/// [Stripe](https://docs.stripe.com/webhooks), by the header `Stripe-Signature`.
+/// The scheme for [Stripe](https://docs.stripe.com/webhooks) webhooks, which verifies the `Stripe-Signature` header.
 ///
-/// Time and body are signed. Id and type are `id` and `type` in the body, such as `invoice.paid`.
+/// The signature covers the timestamp and the body. The message id is the body's `id` field, and the message type is
+/// its `type` field, such as `invoice.paid`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::webhooks::{Stripe, Webhook};
+/// # let secret = "whsec_secret";
+/// let webhook = Webhook::new("/stripe", Stripe::new(secret));
+/// ```
 #[derive(Debug, Clone)]
 pub struct Stripe {
     secrets: Secrets,
@@ -119,7 +155,7 @@ pub struct Stripe {
 }
 
 impl Stripe {
-    /// `secret` is the endpoint's signing secret, with its `whsec_`.
+    /// Creates the scheme from the endpoint's signing secret, including its `whsec_` prefix.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
         Self {
@@ -163,17 +199,28 @@ impl Scheme for Stripe {
     }
 }
 
-/// [GitHub](https://docs.github.com/webhooks), by the header `X-Hub-Signature-256`. Choose `application/json` there.
+/// The scheme for [GitHub](https://docs.github.com/webhooks) webhooks, which verifies the `X-Hub-Signature-256` header.
 ///
-/// [Only the body is signed](crate::guide::webhooks#senders). The id is `X-GitHub-Delivery`, the type `X-GitHub-Event`,
-/// such as `pull_request`. Handlers see `X-GitHub-Hook-*` and `X-GitHub-Enterprise-Host`.
+/// Set the webhook's content type to `application/json` on GitHub. The signature [covers only the
+/// body](crate::guide::webhooks#senders).
+///
+/// The message id is the `X-GitHub-Delivery` header, and the message type is `X-GitHub-Event`, such as `pull_request`.
+/// Handlers also receive the `X-GitHub-Hook-*` and `X-GitHub-Enterprise-Host` headers.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::webhooks::{GitHub, Webhook};
+/// # let secret = "secret";
+/// let webhook = Webhook::new("/github", GitHub::new(secret));
+/// ```
 #[derive(Debug, Clone)]
 pub struct GitHub {
     secrets: Secrets,
 }
 
 impl GitHub {
-    /// `secret` is the one in the webhook's settings.
+    /// Creates the scheme from the secret in the webhook's settings.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
         Self {
@@ -206,18 +253,30 @@ impl Scheme for GitHub {
     }
 }
 
-/// [Shopify](https://shopify.dev/docs/apps/build/webhooks), by the header `X-Shopify-Hmac-Sha256`.
+/// The scheme for [Shopify](https://shopify.dev/docs/apps/build/webhooks) webhooks, which verifies the
+/// `X-Shopify-Hmac-Sha256` header.
 ///
-/// [Only the body is signed](crate::guide::webhooks#senders). The id is `X-Shopify-Webhook-Id`, since webhooks with
-/// different payloads can share an event id. The type is `X-Shopify-Topic`, such as `orders/paid`. Handlers see
-/// `X-Shopify-Shop-Domain`, `-Api-Version`, `-Event-Id` and `-Triggered-At`.
+/// The signature [covers only the body](crate::guide::webhooks#senders). The message id is the `X-Shopify-Webhook-Id`
+/// header, because webhooks with different payloads can share an event id. The message type is `X-Shopify-Topic`, such
+/// as `orders/paid`.
+///
+/// Handlers also receive the headers `X-Shopify-Shop-Domain`, `X-Shopify-Api-Version`, `X-Shopify-Event-Id` and
+/// `X-Shopify-Triggered-At`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::webhooks::{Shopify, Webhook};
+/// # let secret = "secret";
+/// let webhook = Webhook::new("/shopify", Shopify::new(secret));
+/// ```
 #[derive(Debug, Clone)]
 pub struct Shopify {
     secrets: Secrets,
 }
 
 impl Shopify {
-    /// `secret` is the app's client secret.
+    /// Creates the scheme from the app's client secret.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
         Self {
@@ -253,9 +312,12 @@ impl Scheme for Shopify {
     }
 }
 
-/// The HMAC-SHA256 of the body in one header: hexadecimal or Base64, with or without `sha256=` in front.
+/// A scheme for senders that put an HMAC-SHA256 of the body in a header.
 ///
-/// [Only the body is signed](crate::guide::webhooks#senders). Tell the endpoint where id and type are:
+/// The signature may be hexadecimal or Base64, with or without a `sha256=` prefix. It [covers only the
+/// body](crate::guide::webhooks#senders). Configure where to find the message id and type on the endpoint.
+///
+/// # Examples
 ///
 /// ```
 /// # use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
@@ -272,7 +334,7 @@ pub struct HmacHeader {
 }
 
 impl HmacHeader {
-    /// The signature is in the header `name`, and the bytes of `secret` are its key.
+    /// Creates a scheme that reads the signature from the header `name`, and uses the bytes of `secret` as the key.
     #[must_use]
     pub fn new(name: impl Into<String>, secret: impl AsRef<[u8]>) -> Self {
         Self {
@@ -284,7 +346,17 @@ impl HmacHeader {
 
     or_secret!();
 
-    /// For a sender that [signs first and compresses then](Scheme::signs_inflated).
+    /// Decompresses the body before verifying it, for senders that [sign before compressing](Scheme::signs_inflated).
+    ///
+    /// By default, the body is verified as it was received.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::webhooks::HmacHeader;
+    /// # let secret = "secret";
+    /// let scheme = HmacHeader::new("x-signature", secret).signed_before_compression();
+    /// ```
     #[must_use]
     pub const fn signed_before_compression(mut self) -> Self {
         self.signs_inflated = true;
@@ -303,15 +375,15 @@ impl Scheme for HmacHeader {
     }
 
     fn problems(&self) -> Vec<String> {
-        // Not quoted: with the arguments swapped it is the secret.
+        // Do not quote the name, because it is the secret if the arguments were swapped.
         let name = HeaderName::try_from(&self.name).err().map(|_| {
-            "the first argument of `HmacHeader::new` is not a header name; give one such as \"x-signature\"".to_owned()
+            "the first argument of `HmacHeader::new` is not a header name; use one such as \"x-signature\"".to_owned()
         });
         self.secrets.problems().chain(name).collect()
     }
 }
 
-/// The key of each secret, or what is wrong with it.
+/// The key for each secret, or the reason why the secret is invalid.
 #[derive(Clone)]
 struct Secrets {
     keys: Vec<Result<Hmac<Sha256>, &'static str>>,
@@ -336,8 +408,8 @@ impl Secrets {
         self.keys.push(match (self.decode)(secret).as_deref() {
             _ if secret.is_ascii() && secret.ends_with(b"\n") => Err("ends with a line break"),
             None => Err("is not Base64"),
-            Some([]) => Err("is empty, so anybody could sign"),
-            Some(key) => Hmac::new_from_slice(key).map_err(|_| "is not a key"),
+            Some([]) => Err("is empty, so anyone could forge a signature"),
+            Some(key) => Hmac::new_from_slice(key).map_err(|_| "is not a valid key"),
         });
     }
 
@@ -345,12 +417,12 @@ impl Secrets {
         (1..).zip(&self.keys).filter_map(|(number, key)| {
             let fault = key.as_ref().err()?;
             Some(format!(
-                "secret number {number} {fault}; give it exactly as the sender shows it"
+                "secret number {number} {fault}; copy it exactly as the sender shows it"
             ))
         })
     }
 
-    /// Any signature by any secret will do. The body is hashed once per secret, however many signatures there are.
+    /// Succeeds if any signature matches any secret. Hashes the body once per secret, not once per signature.
     fn verify(
         &self,
         signed: &[&[u8]],
@@ -381,7 +453,7 @@ impl fmt::Debug for Secrets {
 struct Tolerance(Duration);
 
 impl Tolerance {
-    /// `time` is in seconds since 1970.
+    /// `time` is a Unix timestamp in seconds.
     fn check(self, time: &str) -> Result<(), SignatureError> {
         let time = time.parse().map_err(|_| SignatureError::Malformed)?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -392,7 +464,7 @@ impl Tolerance {
     fn problem(self) -> Option<String> {
         let Self(tolerance) = self;
         (tolerance.as_secs() == 0).then(|| {
-            format!("tolerance({tolerance:?}) would refuse good requests; give at least 1s")
+            format!("tolerance({tolerance:?}) would reject valid requests; use at least 1s")
         })
     }
 }

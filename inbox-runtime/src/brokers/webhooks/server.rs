@@ -1,4 +1,4 @@
-//! An HTTP server for applications that have none.
+//! An HTTP server for applications that do not have their own.
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -21,14 +21,32 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Serves `router` over HTTP/1.1 until `shutdown`, then gives the requests that have begun 30 seconds to end. Dropping the
-/// future cuts them off.
+/// Serves `router` over HTTP/1.1 until `shutdown` completes.
 ///
-/// A connection has 10 seconds and 64 KiB for the head of each request, and is closed when it idles for as long. Beyond
-/// 4096 connections new ones wait; allow the process more open files than that. TLS and limits per address are left to
-/// a proxy in front.
+/// The server then stops accepting connections, and waits up to 30 seconds for requests in progress.
+///
+/// The headers of each request must arrive within 10 seconds and fit in 64 KiB. Idle connections are closed after 10
+/// seconds. The server keeps at most 4096 connections open, and further ones wait, so set the process's open file limit
+/// higher than that. Use a reverse proxy for TLS and per-client limits.
+///
+/// # Cancel safety
+///
+/// Dropping the future closes all connections without responding to their requests. Those requests may still be
+/// processed, in which case a retry is recognized as a duplicate.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::brokers::webhooks::{Webhook, serve};
+///
+/// # async fn example(webhook: Webhook) -> std::io::Result<()> {
+/// let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
+/// serve(listener, webhook.router(), inbox_runtime::shutdown_signal()).await;
+/// # Ok(())
+/// # }
+/// ```
 pub async fn serve(listener: TcpListener, router: Router, shutdown: impl Future<Output = ()>) {
-    // Makes the routes now, which axum would otherwise do for each request.
+    // Builds the routes once, which axum would otherwise do for each request.
     let router: Router = router.with_state(());
     let (mut connections, closing) = (JoinSet::new(), CancellationToken::new());
     let mut shutdown = pin!(shutdown);
@@ -62,9 +80,9 @@ async fn accept(listener: &TcpListener, connections: &mut JoinSet<()>) -> TcpStr
                     error.kind(),
                     ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset
                 ) => {}
-            // Mostly too many open files, which passes.
+            // The usual cause is too many open files, which is temporary.
             Err(error) => {
-                tracing::warn!(%error, "a connection cannot be accepted; trying again");
+                tracing::warn!(%error, "failed to accept a connection; retrying");
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
@@ -92,10 +110,11 @@ pub(super) async fn serve_connection(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection broke off");
+        tracing::debug!(%error, "a connection ended with an error");
         return;
     }
-    // Closing with unread bytes is a reset, and a peer that is still sending would miss its 413 (RFC 9112, section 9.6).
+    // Closing with unread data resets the connection, so a peer that is still sending would miss its 413 (RFC 9112,
+    // section 9.6).
     let mut nowhere = tokio::io::sink();
     let rest = timeout(LINGER, tokio::io::copy(&mut stream, &mut nowhere));
     closing.run_until_cancelled(rest).await;

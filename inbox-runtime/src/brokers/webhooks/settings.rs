@@ -10,12 +10,12 @@ use inbox_core::{IdSource, Peer};
 
 use super::scheme::Scheme;
 
-/// axum's router panics beyond this.
+/// axum's router panics if a path has more captures.
 const MAX_CAPTURES: usize = 25;
 
 type IdentifyCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
-/// Who may send requests, and how that is proven.
+/// How requests are authenticated.
 #[derive(Clone)]
 pub(super) enum Access {
     Sender(Arc<dyn Scheme>),
@@ -78,7 +78,7 @@ impl Settings {
         })
     }
 
-    /// The headers that any setting names.
+    /// Returns the headers that the settings refer to.
     pub(super) fn named_headers(&self) -> impl Iterator<Item = &String> {
         let of_type = match &self.type_from {
             Some(TypeFrom::Header(name)) => Some(name),
@@ -87,7 +87,7 @@ impl Settings {
         self.id_headers().chain(of_type).chain(&self.kept_headers)
     }
 
-    /// Allows less than axum does, which panics at what it does not allow.
+    /// Checks the path with stricter rules than axum's, because axum panics on an invalid path.
     pub(super) fn has_valid_path(&self) -> bool {
         let made_of = |text: &str, marks: &str| {
             text.chars()
@@ -111,26 +111,27 @@ impl Settings {
             Access::Sender(scheme) => scheme.problems(),
             Access::Client(_) if self.id_sources == [IdSource::Property] => Vec::new(),
             Access::Client(_) => vec![
-                "with `id_from` or `id_header`, one caller could get another's answer; remove it"
+                "`id_from` or `id_header` could give one caller another caller's response; remove it"
                     .to_owned(),
             ],
         };
         if !self.has_valid_path() {
             problems.push(format!(
-                "the path {:?} cannot be routed; write it like \"/hooks/stripe\" or \"/accounts/{{id}}/payments\"",
+                "the path {:?} is not a valid route; use a path like \"/hooks/stripe\" or \
+                 \"/accounts/{{id}}/payments\"",
                 self.path
             ));
         } else if self.peer() == Peer::Sender && self.path.contains('{') {
             problems.push(format!(
-                "all that the path {:?} matches would share their ids, and lose messages as duplicates; make an \
-                 endpoint for each",
+                "all URLs that match the path {:?} would share their ids, so messages could be dropped as duplicates; \
+                 create an endpoint for each URL",
                 self.path
             ));
         }
         for name in self.named_headers() {
             if HeaderName::try_from(name).is_err() {
                 problems.push(format!(
-                    "{name:?} is not a header name; write it like \"x-event-id\""
+                    "{name:?} is not a header name; use one such as \"x-event-id\""
                 ));
             }
         }
@@ -138,12 +139,12 @@ impl Settings {
             && !pointer.starts_with('/')
         {
             problems.push(format!(
-                "type_pointer({pointer:?}) is not a JSON pointer; begin it with `/`"
+                "type_pointer({pointer:?}) is not a JSON pointer; start it with `/`"
             ));
         }
         if self.max_buffered < self.max_body {
             problems.push(format!(
-                "max_buffered({}) has no room for one body of max_body({}); raise it",
+                "max_buffered({}) is less than max_body({}); raise it",
                 self.max_buffered, self.max_body
             ));
         }
@@ -154,7 +155,7 @@ impl Settings {
         ] {
             if is_zero {
                 problems.push(format!(
-                    "a `{name}` of zero would refuse good requests; raise it"
+                    "a `{name}` of zero would reject valid requests; raise it"
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! An endpoint: a source for the inbox and a route for the server.
+//! An endpoint, which is both a source for the inbox and a route for the server.
 
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -17,16 +17,21 @@ use super::scheme::{Scheme, Unverified};
 use super::settings::{Access, Settings, TypeFrom};
 use crate::brokers::common::sole_reader;
 
-/// One HTTP endpoint: give its [`router`](Self::router) to a server, and itself to the inbox as a source.
+/// An HTTP endpoint that delivers its requests to an inbox.
 ///
-/// Clones share their requests. The [guide](crate::guide::webhooks) has whole examples and every status code.
+/// Add its [`router`](Self::router) to your server, and register the `Webhook` itself as a source. Clones share the
+/// same requests. The [guide](crate::guide::webhooks) has complete examples and lists every status code.
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_runtime::brokers::webhooks::{GitHub, Webhook};
 ///
-/// # let (secret, old_secret) = ("new", "old");
-/// let github = Webhook::new("/github", GitHub::new(secret).or_secret(old_secret)).max_body(25 << 20);
+/// # fn example(pool: sqlx::PgPool, secret: &str) {
+/// let github = Webhook::new("/github", GitHub::new(secret)).max_body(25 << 20);
 /// let app: axum::Router = axum::Router::new().nest("/hooks", github.router());
+/// let builder = inbox_runtime::Inbox::builder(pool).source("github", github);
+/// # }
 /// ```
 #[derive(Clone)]
 pub struct Webhook {
@@ -35,31 +40,64 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// An endpoint for requests that are signed by `scheme`. `build()` reports what is wrong with either.
+    /// Creates an endpoint that verifies the signature of each request with `scheme`.
     ///
-    /// `path` begins with `/`. It is logged, so it is no place for a secret.
+    /// `path` must start with `/`. It appears in logs, so do not put a secret in it. An invalid path or scheme is
+    /// reported by `build()`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::webhooks::{Stripe, Webhook};
+    /// # let secret = "whsec_secret";
+    /// let webhook = Webhook::new("/stripe", Stripe::new(secret));
+    /// ```
     #[must_use]
     pub fn new(path: impl Into<String>, scheme: impl Scheme) -> Self {
         Self::with(path.into(), Access::Sender(Arc::new(scheme)))
     }
 
-    /// An endpoint that **believes every request**: whoever reaches it can run its handlers, and use up the ids of
-    /// messages to come. Put your own authentication in front of it.
+    /// Creates an endpoint that **accepts every request** without checking a signature.
+    ///
+    /// Anyone who can reach it can run its handlers, and can use up the ids of future messages so that they are dropped
+    /// as duplicates. Put your own authentication in front of it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::webhooks::Webhook;
+    /// let webhook = Webhook::unverified("/internal/events");
+    /// ```
     #[must_use]
     pub fn unverified(path: impl Into<String>) -> Self {
         Self::new(path, Unverified)
     }
 
-    /// An endpoint of your own API: a client that repeats its `Idempotency-Key` gets the first
-    /// [`Response`](crate::Response) again.
+    /// Creates an idempotent endpoint for your own API.
     ///
-    /// `caller` names who is asking, usually by an extension that your authentication middleware has set. `None` or an
-    /// empty name is answered with 401. The name must be unique across tenants and the same on a repeat: an account's id,
-    /// not its token.
+    /// A client that repeats a request with the same `Idempotency-Key` header receives the original
+    /// [`Response`](crate::Response).
     ///
-    /// A key counts for one caller, method, path and query, so nobody gets another's answer. The message type is the
-    /// method, and handlers find the rest in the headers [`CALLER`](crate::brokers::webhooks::CALLER) and
-    /// [`PATH`](crate::brokers::webhooks::PATH). A segment `{name}` of `path` matches any.
+    /// `caller` returns the name of the client, usually from a request extension that your authentication middleware
+    /// sets. If it returns `None` or an empty name, the endpoint responds with 401. The name must be unique across
+    /// tenants and stay the same on retries, so use an account id rather than a token.
+    ///
+    /// Each key is scoped to the caller, method, path and query, so a client never receives another client's response.
+    /// The message type is the HTTP method. Handlers can read the caller and the path from the
+    /// [`CALLER`](crate::brokers::webhooks::CALLER) and [`PATH`](crate::brokers::webhooks::PATH) headers. A `{name}`
+    /// segment in `path` matches any single segment.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::webhooks::Webhook;
+    /// #[derive(Clone)]
+    /// struct AccountId(String);
+    ///
+    /// let payments = Webhook::idempotent("/payments", |request| {
+    ///     request.extensions.get::<AccountId>().map(|account| account.0.clone())
+    /// });
+    /// ```
     #[must_use]
     pub fn idempotent(
         path: impl Into<String>,
@@ -75,95 +113,223 @@ impl Webhook {
         }
     }
 
-    /// The methods that it takes. Default POST; others are answered with 405.
+    /// Sets the accepted HTTP methods. Defaults to POST. Other methods get a 405 response.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::webhooks::Webhook;
+    /// use axum::routing::MethodFilter;
+    ///
+    /// # fn example(webhook: Webhook) {
+    /// let webhook = webhook.methods(MethodFilter::POST.or(MethodFilter::PATCH));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn methods(mut self, methods: MethodFilter) -> Self {
         self.settings.methods = methods;
         self
     }
 
-    /// Looks for the message id in these places, in this order, instead of [the scheme's](Scheme::id_sources). The
-    /// sender must repeat it on every retry. For an id in the body, give the handler `id = "payload:/id"`.
+    /// Sets the places to look for the message id, in order. Defaults to [those of the scheme](Scheme::id_sources).
+    ///
+    /// The sender must use the same id on every retry. For an id in the body, set `id = "payload:/id"` on the handler
+    /// instead. Idempotent endpoints do not allow this option.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{IdSource, webhooks::Webhook};
+    /// # fn example(webhook: Webhook) {
+    /// let webhook = webhook.id_from([IdSource::CloudEvents, IdSource::Header("x-event-id".into())]);
+    /// # }
+    /// ```
     #[must_use]
     pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
         self.settings.id_sources = places.into_iter().collect();
         self
     }
 
-    /// Looks for the message id in this header and nowhere else.
+    /// Reads the message id from this header only. This is a shorthand for [`id_from`](Self::id_from).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.id_header("x-event-id");
+    /// # }
+    /// ```
     #[must_use]
     pub fn id_header(self, name: impl Into<String>) -> Self {
         self.id_from([IdSource::Header(name.into())])
     }
 
-    /// Takes the message type, by which handlers choose with `on`, from this header.
+    /// Reads the message type from this header. Handlers select a type with `on`.
+    ///
+    /// By default, the scheme determines the type.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.type_header("x-event-type");
+    /// # }
+    /// ```
     #[must_use]
     pub fn type_header(mut self, name: impl Into<String>) -> Self {
         self.settings.type_from = Some(TypeFrom::Header(name.into()));
         self
     }
 
-    /// Takes the message type from this JSON pointer into the body, such as `/event`.
+    /// Reads the message type from the body, at this JSON pointer.
+    ///
+    /// By default, the scheme determines the type.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.type_pointer("/event");
+    /// # }
+    /// ```
     #[must_use]
     pub fn type_pointer(mut self, pointer: impl Into<String>) -> Self {
         self.settings.type_from = Some(TypeFrom::Pointer(pointer.into()));
         self
     }
 
-    /// Lets handlers see this header, also in options such as `order_by = "header:.."`.
+    /// Makes a header available to handlers, and to options such as `order_by = "header:.."`.
     ///
-    /// Headers are stored with their message, and any of them may be a credential. So by default only these are kept:
-    /// those of id and type, those that the scheme names, `ce-*`, `traceparent`, `tracestate` and `idempotency-key`.
+    /// Headers are stored with their message and may contain credentials, so most are dropped by default. The endpoint
+    /// keeps only the id and type headers, the headers that the scheme adds, `ce-*`, `traceparent`, `tracestate` and
+    /// `idempotency-key`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.keep_header("x-tenant");
+    /// # }
+    /// ```
     #[must_use]
     pub fn keep_header(mut self, name: impl Into<String>) -> Self {
         self.settings.kept_headers.push(name.into());
         self
     }
 
-    /// The largest body, in bytes, both as it is sent and inflated; beyond it, 413. Default 1 MiB. Nothing is inflated to
-    /// more than 16 MiB.
+    /// Sets the maximum body size in bytes. Defaults to 1 MiB. Larger requests get a 413 response.
+    ///
+    /// The limit applies both before and after decompression. A body is never decompressed to more than 16 MiB.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.max_body(5 * 1024 * 1024);
+    /// # }
+    /// ```
     #[must_use]
     pub const fn max_body(mut self, bytes: usize) -> Self {
         self.settings.max_body = bytes;
         self
     }
 
-    /// How many bytes of verified requests may wait for the inbox, each counted as 16 KiB at least; beyond it, 503.
-    /// Default 64 MiB, so 4096 requests. Bodies of more than 64 KiB that are still arriving have as much room again.
+    /// Sets how many bytes of verified requests may wait for the inbox. Further requests get a 503 response.
+    ///
+    /// Each request counts as at least 16 KiB, so the default of 64 MiB allows up to 4096 requests. Bodies over 64 KiB
+    /// that are still being received share a second budget of the same size. The value must be at least
+    /// [`max_body`](Self::max_body).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.max_buffered(16 * 1024 * 1024);
+    /// # }
+    /// ```
     #[must_use]
     pub const fn max_buffered(mut self, bytes: usize) -> Self {
         self.settings.max_buffered = bytes;
         self
     }
 
-    /// How long a whole body may take to arrive; after that, 408. Default 10 seconds.
+    /// Sets how long the whole body may take to arrive. Defaults to 10 seconds. Slower requests get a 408 response.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.body_timeout(Duration::from_secs(30));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn body_timeout(mut self, limit: Duration) -> Self {
         self.settings.body_timeout = limit;
         self
     }
 
-    /// How long a request waits for the inbox; after that, 503. Default 30 seconds. A handler that has begun runs on, and
-    /// if it commits, the repeat is a duplicate.
+    /// Sets how long a request waits for the inbox before it gets a 503 response. Defaults to 30 seconds.
+    ///
+    /// A handler that has already started keeps running. If it commits, the sender's retry is recognized as a
+    /// duplicate.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.deadline(Duration::from_secs(8));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn deadline(mut self, limit: Duration) -> Self {
         self.settings.deadline = limit;
         self
     }
 
-    /// For how long a request can be repeated. `build()` refuses a [retention](crate::InboxBuilder::retention) that does
-    /// not outlast it. Default 30 days, which is how long Stripe lets people resend an event; 24 hours for an
-    /// [idempotent](Self::idempotent) endpoint.
+    /// Declares how long after the original request a sender may repeat it.
+    ///
+    /// `build()` fails unless the [retention](crate::InboxBuilder::retention) is longer than this window. Defaults to
+    /// 30 days, which is how long Stripe allows resending an event. For an [idempotent](Self::idempotent) endpoint, it
+    /// defaults to 24 hours.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let webhook = webhook.redelivery_window(Duration::from_hours(3 * 24));
+    /// # }
+    /// ```
     #[must_use]
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.settings.redelivery_window = window;
         self
     }
 
-    /// The route, with the options that are set so far: [`serve`](crate::brokers::webhooks::serve) it, or merge or nest it
-    /// into your own router. Middleware must leave a signed body as it is.
+    /// Returns an axum router for this endpoint.
     ///
-    /// It is empty if the path is one that `build()` refuses.
+    /// Pass it to [`serve`](crate::brokers::webhooks::serve), or merge or nest it into your own router. Middleware must
+    /// not modify a signed body.
+    ///
+    /// Set all options first, because later changes do not affect the router. If the path is invalid, the router is
+    /// empty and `build()` reports the error.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
+    /// let app: axum::Router = axum::Router::new().nest("/hooks", webhook.router());
+    /// # }
+    /// ```
     pub fn router<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
         route::router(&self.settings, Arc::clone(&self.requests))
     }
@@ -183,7 +349,7 @@ impl Source for Webhook {
         "http"
     }
 
-    /// Any delay fits into `Retry-After`.
+    /// Supports any delay, because it is sent in `Retry-After`.
     fn capabilities(&self) -> Capabilities {
         Capabilities::new()
             .peer(self.settings.peer())

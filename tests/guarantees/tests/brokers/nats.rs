@@ -549,7 +549,7 @@ async fn what_is_missing_is_reported_by_the_monitor_until_it_is_there() {
     for (source, words) in [
         (
             Nats::new(format!("nats://{nobody}")).consumer(&named, CONSUMER),
-            vec![nobody.to_string(), "server runs".to_owned()],
+            vec![nobody.to_string(), "server is running".to_owned()],
         ),
         (
             Nats::new(format!("nats://inbox:wrong-one@{server}")).consumer(&stream.name, CONSUMER),
@@ -567,7 +567,10 @@ async fn what_is_missing_is_reported_by_the_monitor_until_it_is_there() {
             Nats::new(&url)
                 .domain("elsewhere")
                 .consumer(&named, CONSUMER),
-            vec!["JetStream does not answer".to_owned(), "domain".to_owned()],
+            vec![
+                "JetStream is not responding".to_owned(),
+                "domain".to_owned(),
+            ],
         ),
     ] {
         let inbox = of(&sandbox, &Scene::new())
@@ -646,7 +649,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
         .unwrap_err();
     assert_eq!(refused.problems().len(), 1, "{refused}");
     for word in [
-        "`ack_wait` is 20000000000 and not 21000000000",
+        "`ack_wait` is 20000000000 instead of 21000000000",
         "`billing`",
         "declaration",
     ] {
@@ -999,7 +1002,7 @@ mod slow {
                 sandbox.ledger_total().await >= done
             })
             .await;
-            until_reported(&monitor, &["cannot be connected to"]).await;
+            until_reported(&monitor, &["failed to connect to NATS"]).await;
             let before = record.opened();
             tokio::task::block_in_place(|| server.again());
 

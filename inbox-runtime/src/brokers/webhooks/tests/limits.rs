@@ -1,4 +1,4 @@
-//! The limits of size, time and memory, and the server.
+//! Tests the size, time and memory limits, and the server.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a request's envelope holds.
+//! Tests the envelopes that requests produce.
 
 use std::collections::HashSet;
 use std::io::Read as _;
@@ -97,7 +97,7 @@ async fn a_compressed_body_is_kept_as_it_was_verified_and_a_bomb_is_too_large() 
     }
 }
 
-/// Asks a nested API, and tries to pass for somebody else.
+/// Sends a request to a nested API, with headers that try to impersonate another caller.
 async fn ask(caller: &str, line: &str, keys: &[&str]) -> Result<Envelope, u16> {
     let api = Webhook::idempotent("/{account}", |request| {
         header(request, "x-user").map(str::to_owned)

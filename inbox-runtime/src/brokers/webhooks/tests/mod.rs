@@ -1,4 +1,4 @@
-//! The adapter without an inbox: the tests settle its deliveries themselves, mostly on a paused clock.
+//! Tests the adapter without an inbox. The tests settle deliveries themselves, mostly with a paused clock.
 
 mod limits;
 mod messages;

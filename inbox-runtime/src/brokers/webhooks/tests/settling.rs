@@ -1,4 +1,4 @@
-//! What a request is told, and what happens when one side leaves.
+//! Tests the responses, and what happens when the peer or the inbox disconnects.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who gets in, and which settings are refused.
+//! Tests signature verification and the checks of the settings.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ use crate::brokers::webhooks::source::Webhook;
 
 const BODY: &str = r#"{"id":"e-1","type":"paid"}"#;
 
-/// The signature is the last one.
+/// Request headers, with the signature last.
 type Headers = Vec<(&'static str, String)>;
 
 /// Signs `BODY` with these keys at this time.
@@ -45,7 +45,7 @@ fn beside(names: [&'static str; 3], signature: String) -> Headers {
         .collect()
 }
 
-/// Each takes the keys `new` and `old`. The first three sign a time.
+/// Returns endpoints that accept the keys `new` and `old`. The first three schemes sign a timestamp.
 fn senders() -> [(Webhook, Sign); 6] {
     let svix = Webhook::new(
         "/hook",
@@ -95,7 +95,7 @@ fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
-/// What gets in has its id and type and not its signature; what does not is a 401.
+/// Returns `true` if the request is accepted, and checks its envelope. A rejected request must get a 401.
 async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
     let headers = Vec::from_iter(headers.iter().map(|(name, value)| (*name, value.as_str())));
     let received = receive(hook, post(&headers, body.to_owned())).await;
@@ -212,7 +212,7 @@ fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
         ),
         (
             Webhook::idempotent("/", |_| None).id_header("x-id"),
-            "another's answer",
+            "another caller's response",
         ),
         (at("/").keep_header("a b"), r#""a b""#),
         (at("/").type_pointer("type"), "JSON pointer"),

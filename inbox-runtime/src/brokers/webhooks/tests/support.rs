@@ -31,7 +31,7 @@ pub(super) async fn status(sent: JoinHandle<Response>) -> u16 {
     sent.await.unwrap().status().as_u16()
 }
 
-/// With a prefetch of one.
+/// Opens the source with a prefetch of one.
 pub(super) async fn open(hook: &Webhook) -> Assignment {
     hook.open(NonZeroUsize::MIN).await.unwrap()
 }
@@ -52,7 +52,7 @@ pub(super) async fn ack(assignment: &Assignment, delivery: Delivery) {
     assert!(matches!(answers[..], [Ok(())]), "{answers:?}");
 }
 
-/// What is delivered, or the status of the refusal.
+/// Returns the delivered envelope, or the status code if the request is rejected.
 pub(super) async fn receive(hook: &Webhook, request: Request) -> Result<Envelope, u16> {
     receive_through(&hook.router(), hook, request).await
 }
