@@ -1,4 +1,4 @@
-//! What several adapters do alike.
+//! Helpers shared by several adapters.
 #![cfg_attr(
     not(all(feature = "kafka", feature = "nats", feature = "rabbitmq")),
     allow(dead_code)
@@ -16,19 +16,19 @@ pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const NACK: Disposition = Disposition::Nack { delay: None };
 
-/// A token that is unique in the process. Brokers' own numbers restart with each connection, so a stale one would settle
-/// another message.
+/// Returns a token that is unique in the process. Brokers' own numbers restart with each connection, so a stale one
+/// would settle a different message.
 pub(super) fn next_token() -> SettleToken {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     SettleToken::new(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Ignores poisoning: no adapter panics half-way through a change.
+/// Ignores poisoning: no adapter panics halfway through a change.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A property that travels in the header of this name; `None` if it is ambiguous or not UTF-8.
+/// Reads a property from the header `name`. Returns `None` if it is missing, ambiguous or not UTF-8.
 pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
     let mut values = headers.get_all(name);
     let first = values.next()?;
@@ -36,28 +36,44 @@ pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
     values.all(|other| other == first).then(|| text.to_owned())
 }
 
-/// Reserves what gives each message to one of its readers only.
+/// Reserves a queue or group that delivers each message to only one of its readers.
 pub(super) fn sole_reader(broker: impl Hash, of: &str) -> Reservation {
     let description = format!(
-        "{of}, so each would get only some of its messages: keep one source, to which any number of handlers can listen"
+        "{of}, so each would get only some of its messages: use a single source, which can have any number of handlers"
     );
     Reservation::new(broker, description)
 }
 
-/// The methods `id_from` and `id_header` of a source that has a field `id_sources`.
+/// Defines `id_from` and `id_header` for a source that has an `id_sources` field.
 macro_rules! id_options {
     ($default:literal) => {
-        /// Looks for the message id in these places, in this order. Name only places that the producer fills once per
-        /// message and repeats on every retry.
+        /// Sets where to look for the message id. The places are tried in order.
         ///
-        #[doc = concat!("The default: ", $default)]
+        /// Use only places that the producer sets once per message and keeps the same on every retry.
+        ///
+        #[doc = concat!("The default order is: ", $default)]
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # use inbox_runtime::brokers::{IdSource, MemoryBroker};
+        /// # let source = MemoryBroker::new().queue("orders");
+        /// let source = source.id_from([IdSource::CloudEvents, IdSource::Header("x-event-id".into())]);
+        /// ```
         #[must_use]
         pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
             self.id_sources = places.into_iter().collect();
             self
         }
 
-        /// Looks for the message id in this header and nowhere else.
+        /// Reads the message id only from the header `name`.
+        ///
+        /// # Examples
+        ///
+        /// ```
+        /// # let source = inbox_runtime::brokers::MemoryBroker::new().queue("orders");
+        /// let source = source.id_header("x-event-id");
+        /// ```
         #[must_use]
         pub fn id_header(self, name: impl Into<String>) -> Self {
             self.id_from([IdSource::Header(name.into())])
@@ -66,7 +82,7 @@ macro_rules! id_options {
 }
 pub(super) use id_options;
 
-/// A [`PublishError`] without its destination, so that `?` can make one of any error.
+/// A [`PublishError`] without its destination, so that `?` can convert any error into it.
 pub(super) enum Unpublished {
     Unroutable,
     Rejected(String),
@@ -101,21 +117,21 @@ impl Unpublished {
     }
 }
 
-/// Refuses a payload that the broker is known not to take.
+/// Rejects a payload that exceeds the broker's known limit.
 pub(super) fn check_size(bytes: usize, max: usize, setting: &str) -> Result<(), Unpublished> {
     if bytes <= max {
         return Ok(());
     }
     Err(Unpublished::Invalid(format!(
-        "it has {bytes} bytes, and {setting} is {max}; publish a reference to its content"
+        "it has {bytes} bytes, but {setting} is {max}; publish a reference to the content instead"
     )))
 }
 
-/// Limits a publish's wait for a connection: those before it try one after another.
+/// Limits the wait for a connection. Waiting publishes try to connect one at a time, so their delays add up.
 pub(super) async fn connected_within<C>(
     limit: Duration,
     connecting: impl Future<Output = Result<C, impl Into<BoxError>>>,
 ) -> Result<C, Unpublished> {
     let connected = tokio::time::timeout(limit, connecting).await;
-    Ok(connected.map_err(|_| format!("there was no connection within {limit:?}"))??)
+    Ok(connected.map_err(|_| format!("could not connect within {limit:?}"))??)
 }

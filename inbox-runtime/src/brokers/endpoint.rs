@@ -1,4 +1,4 @@
-//! Where a broker is and how to log in there: given once, or anew for each connection.
+//! A broker's address and credentials, either fixed or fetched for each connection.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,19 +11,29 @@ use inbox_core::{BoxError, SourceError};
 
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The address of a broker, and the credentials for it.
+/// A broker's address and credentials.
 ///
-/// Pass it to a broker's `new` to give credentials without escaping them in a URL, or return it from a *provider*.
+/// Pass an endpoint to a broker's `new` to supply credentials without escaping them in a URL, or return one from a
+/// provider. The `Debug` output never contains passwords or tokens.
 ///
-/// A provider is the async function given to `from_provider` of `RabbitMq`, `Nats`, `Kafka` or `Redis`. It is called for each new
-/// connection of a source or a publisher, so a changed password or address needs no restart. Connections that work are left
-/// alone.
+/// # Providers
 ///
-/// A provider that fails, panics or takes more than 10 seconds is like a broker that is away: the source is down and tries
-/// again, a publish fails. Its error goes into the log and the health report, so keep secrets out of it. During an outage it
-/// is called every few seconds, also by several sources at once: cache what is expensive.
+/// A *provider* is the async function passed to `from_provider` on `RabbitMq`, `Nats`, `Kafka` or `Redis`. It is called
+/// whenever a source or publisher opens a new connection, so you can change a password or address without a restart.
+/// Existing connections are not affected.
 ///
-/// `Debug` shows no password and no token.
+/// If a provider returns an error, panics or takes more than 10 seconds, the broker is treated as unavailable: sources
+/// retry and publishes fail. The error appears in the log and the health report, so it must not contain secrets. During
+/// an outage, the provider is called every few seconds, possibly by several sources concurrently. Cache the result if
+/// it is expensive to get.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::brokers::Endpoint;
+///
+/// let endpoint = Endpoint::new("amqp://rabbit.internal").user("billing", "p@ss/word");
+/// ```
 #[derive(Clone)]
 pub struct Endpoint {
     pub(super) address: String,
@@ -37,7 +47,7 @@ pub(super) enum Credentials {
 }
 
 impl Endpoint {
-    /// The broker at `address`, written as for the broker's `new`.
+    /// Creates an endpoint for `address`, which has the format that the broker's `new` expects.
     pub fn new(address: impl Into<String>) -> Self {
         Self {
             address: address.into(),
@@ -45,15 +55,31 @@ impl Endpoint {
         }
     }
 
-    /// User and password, without escaping. They override credentials given in any other way.
+    /// Sets the user and password, overriding any other credentials. They need no escaping.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Endpoint;
+    /// let endpoint = Endpoint::new("amqp://rabbit.internal").user("billing", "p@ss/word");
+    /// ```
     #[must_use]
     pub fn user(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::User(user.into(), password.into()));
         self
     }
 
-    /// A token instead of user and password: that of a NATS server, an OAuth 2 token for RabbitMQ, or the
-    /// `requirepass` of Redis. Kafka refuses it.
+    /// Sets a token to use instead of a user and password.
+    ///
+    /// This is the server's token for NATS, an OAuth 2 token for RabbitMQ, or the `requirepass` value for Redis. Kafka
+    /// does not support it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Endpoint;
+    /// let endpoint = Endpoint::new("nats://nats.internal").token("s3cret");
+    /// ```
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::Token(token.into()));
@@ -77,7 +103,7 @@ impl fmt::Debug for Endpoint {
 
 type Provider = dyn Fn() -> BoxFuture<'static, Result<Endpoint, BoxError>> + Send + Sync;
 
-/// Where the endpoint of the next connection comes from.
+/// Supplies the endpoint for each new connection.
 #[derive(Clone)]
 pub(super) enum Locator {
     Fixed(Endpoint),
@@ -111,13 +137,10 @@ impl Locator {
         tokio::time::timeout(PROVIDER_TIMEOUT, asking)
             .await
             .unwrap_or_else(
-                |_| Err(format!("it did not answer within {PROVIDER_TIMEOUT:?}").into()),
+                |_| Err(format!("it did not return within {PROVIDER_TIMEOUT:?}").into()),
             )
             .map_err(|error| {
-                SourceError::with_source(
-                    "the function given to `from_provider` gave no endpoint",
-                    error,
-                )
+                SourceError::with_source("the function passed to `from_provider` failed", error)
             })
     }
 }
@@ -141,9 +164,9 @@ impl fmt::Debug for Locator {
     }
 }
 
-/// An address, or a list of them, for messages and logs. Hides whatever could be a secret, even if it is malformed.
+/// Formats an address or a list of them for logs. Hides possible secrets, even in a malformed address.
 ///
-/// A password may contain any separator, so all up to the last `@` counts as one.
+/// A password may contain any separator, so everything up to the last `@` is treated as credentials.
 pub(super) fn redacted(address: &str) -> String {
     let (scheme, rest) = split_scheme(address);
     let (login, places) = match rest.rsplit_once('@') {
@@ -152,7 +175,7 @@ pub(super) fn redacted(address: &str) -> String {
             Some((user, _)) if !scheme.is_empty() && !user.contains('@') => {
                 (format!("{user}:***@"), places)
             }
-            // What stands alone before the `@` can be a token.
+            // A single value before the `@` may be a token.
             _ => ("***@".to_owned(), places),
         },
     };

@@ -1,18 +1,18 @@
-//! Where messages come from: one adapter per broker, each behind a feature of its own name.
+//! Adapters for message brokers and other sources of messages.
 //!
-//! | adapter | feature | for |
+//! | adapter | feature | use it for |
 //! |---|---|---|
-//! | [`MemoryBroker`] | always there | tests, examples, queues that may die with the process |
-//! | `Cron` | `cron` | work by the clock: the ticks of a schedule, without any broker |
-//! | `Kafka` | `kafka` | Apache Kafka, as a member of a consumer group |
-//! | `Nats` | `nats` | JetStream consumers of a NATS server, 2.9 or newer |
-//! | `RabbitMq` | `rabbitmq` | RabbitMQ, classic and quorum queues (AMQP 0-9-1) |
-//! | `Redis` | `redis` | consumer groups of Redis Streams: Redis 7 or newer, Valkey |
-//! | `Sqs` | `sqs` | Amazon SQS, standard and FIFO queues, also behind SNS |
-//! | `webhooks::Webhook` | `webhooks` | HTTP requests: webhooks, and idempotent endpoints of your own API |
+//! | [`MemoryBroker`] | always enabled | tests, examples, and queues that need not survive a restart |
+//! | `Cron` | `cron` | scheduled work, without a broker |
+//! | `Kafka` | `kafka` | Apache Kafka consumer groups |
+//! | `Nats` | `nats` | JetStream consumers on NATS 2.9 or newer |
+//! | `RabbitMq` | `rabbitmq` | RabbitMQ classic and quorum queues (AMQP 0-9-1) |
+//! | `Redis` | `redis` | Redis Streams consumer groups on Redis 7 or newer, or Valkey |
+//! | `Sqs` | `sqs` | Amazon SQS standard and FIFO queues, including those subscribed to SNS |
+//! | `webhooks::Webhook` | `webhooks` | webhooks, and idempotent endpoints in your own HTTP API |
 //!
-//! Each broker makes sources, and a [`Publisher`] for [producers](crate::guide::producers) and the relay. To write an
-//! adapter of your own, see [`adapter`](crate::adapter).
+//! Each broker type creates sources, and a [`Publisher`] for [producers](crate::guide::producers) and the relay. To
+//! write your own adapter, see [`adapter`](crate::adapter).
 
 // Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
 // `docs/adapters.md` to add one.

@@ -29,23 +29,25 @@ pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
     std::thread::Builder::new()
         .name("inbox-kafka".to_owned())
         .spawn(run)
-        .map_err(|error| SourceError::with_source("no thread for the Kafka consumer", error))?;
+        .map_err(|error| {
+            SourceError::with_source("cannot start the Kafka consumer thread", error)
+        })?;
     let session = subscribed
         .await
-        .map_err(|_| SourceError::new("the thread of the Kafka consumer ended"))??;
+        .map_err(|_| SourceError::new("the Kafka consumer thread exited unexpectedly"))??;
     Ok(Assignment {
         deliveries: Box::new(KafkaDeliveries(Arc::clone(&session))),
         settle: session,
     })
 }
 
-/// What both halves of an assignment share. Dropping it leaves the group.
+/// The state shared by both halves of an assignment. Dropping it leaves the group.
 struct Session {
     shared: Arc<Shared>,
 }
 
 impl Session {
-    /// Waits for a commit during shutdown; with nothing left to settle, until the group is left too.
+    /// Waits for a commit during shutdown. If nothing is left to settle, waits until the member has left the group.
     async fn flush(&self, is_committed: impl Fn(&State) -> bool + Sync) {
         let is_over =
             |state: &State| state.is_closed || state.has_unsettled() && is_committed(state);

@@ -1,4 +1,4 @@
-//! The address of a Kafka cluster and librdkafka's settings, with what can be wrong about both.
+//! A Kafka cluster's address and librdkafka settings, and their validation.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -16,10 +16,11 @@ const BROKERS: &str = "bootstrap.servers";
 /// How long a client that timed out is polled for the cause.
 const REASON_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A Kafka cluster and how to connect to it; makes sources and publishers.
+/// The connection settings for a Kafka cluster, used to create sources and publishers.
 ///
-/// Each open source is a member of its consumer group with a client and a thread of its own; each publisher has a
-/// client of its own.
+/// Each open source joins its consumer group with its own client and threads. Each publisher also has its own client.
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_runtime::brokers::Kafka;
@@ -35,18 +36,32 @@ pub struct Kafka {
 }
 
 impl Kafka {
-    /// The cluster that one of these brokers belongs to: `host:port`, several with commas between them.
+    /// Creates the settings for a cluster from its bootstrap brokers, a comma-separated list of `host:port`.
     ///
-    /// Nothing is connected here.
+    /// This does not connect to the cluster.
     pub fn new(brokers: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(brokers.into()))
     }
 
-    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    /// Creates the settings for a cluster whose address and credentials come from `provider`.
     ///
-    /// User and password become `sasl.username` and `sasl.password`; [`set`](Self::set) `security.protocol` and
-    /// `sasl.mechanisms` besides. A connection is a client of librdkafka here: it is replaced when a broker refuses its
-    /// credentials, or when none answers any more.
+    /// The provider is called for each new librdkafka client. A client is replaced when a broker rejects its
+    /// credentials or when no broker responds. See [`Endpoint`] for how provider errors are handled.
+    ///
+    /// The user and password become `sasl.username` and `sasl.password`. You must also [`set`](Self::set)
+    /// `security.protocol` and `sasl.mechanisms`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Kafka};
+    /// let cluster = Kafka::from_provider(|| async {
+    ///     let password = std::fs::read_to_string("/run/secrets/kafka")?;
+    ///     Ok(Endpoint::new("kafka.internal:9093").user("billing", password.trim()))
+    /// })
+    /// .set("security.protocol", "sasl_ssl")
+    /// .set("sasl.mechanisms", "SCRAM-SHA-512");
+    /// ```
     pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
@@ -61,18 +76,25 @@ impl Kafka {
         }
     }
 
-    /// A setting of librdkafka for all clients, for example `security.protocol` or `client.id`.
+    /// Sets a librdkafka property for all sources and publishers created from this value.
     ///
-    /// Invalid settings are reported among the [`problems`](inbox_core::Source::problems) of a source. TLS and SASL
-    /// need the feature `kafka-ssl`. For `gssapi`, `zstd` or a build with CMake, enable that feature of the crate
-    /// `rdkafka` in your application.
+    /// If a source has an invalid property, [`InboxBuilder::build`](crate::InboxBuilder::build) fails. TLS and SASL
+    /// require the `kafka-ssl` feature. For `gssapi`, `zstd` or a CMake build, add `rdkafka` to your dependencies and
+    /// enable the corresponding feature there.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::Kafka;
+    /// let cluster = Kafka::new("localhost:9092").set("client.id", "billing");
+    /// ```
     #[must_use]
     pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.set(name, value);
         self
     }
 
-    /// One client's configuration: `defaults`, overridden by the cluster's settings, overridden by `own`.
+    /// Builds a client's configuration: `own` overrides the cluster's settings, which override `defaults`.
     pub(super) fn config(&self, defaults: &[(&str, &str)], own: &Settings) -> ClientConfig {
         let mut config = ClientConfig::new();
         // Otherwise rdkafka takes the level from the `log` crate.
@@ -102,8 +124,8 @@ impl Kafka {
             }
             Some(Credentials::Token(_)) => {
                 return Err(SourceError::new(
-                    "Kafka takes no `Endpoint::token`: give `Endpoint::user`, or let librdkafka fetch its tokens \
-                     (`sasl.oauthbearer.method`)",
+                    "Kafka does not support `Endpoint::token`: use `Endpoint::user`, or let librdkafka fetch tokens \
+                     with `sasl.oauthbearer.method`",
                 ));
             }
             None => {}
@@ -111,7 +133,7 @@ impl Kafka {
         Ok(config)
     }
 
-    /// The effective name and value of a setting with these aliases, if the user set it.
+    /// Returns the effective name and value of the setting with these aliases, if the user set it.
     pub(super) fn setting<'a>(
         &'a self,
         own: &'a Settings,
@@ -121,7 +143,7 @@ impl Kafka {
             .iter()
             .rev()
             .chain(self.settings.0.iter().rev())
-            // librdkafka also takes the settings of topics with this prefix.
+            // librdkafka also accepts topic settings with this prefix.
             .find(|(name, _)| names.contains(&name.strip_prefix("topic.").unwrap_or(name)))
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
@@ -131,7 +153,8 @@ impl Kafka {
         let mut problems = Vec::from_iter(brokers.and_then(|brokers| check_brokers(brokers).err()));
         if let Some((name, value)) = self.setting(own, &[BROKERS, "metadata.broker.list"]) {
             problems.push(format!(
-                "the Kafka setting `{name}` is {}: name the brokers in `Kafka::new` or by the provider alone",
+                "the Kafka setting `{name}` is {}: remove it, and pass the brokers to `Kafka::new` or return them from \
+                 the provider",
                 redacted(value)
             ));
         }
@@ -147,22 +170,22 @@ fn check_brokers(brokers: &str) -> Result<(), String> {
             !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
         })
     };
-    // librdkafka would take a password for a part of the host's name, and log it.
+    // librdkafka would treat a password as part of the host name, and log it.
     if !brokers.contains('@') && brokers.split(',').all(well_formed) {
         return Ok(());
     }
     Err(format!(
-        "the Kafka brokers {} are not of the form `host:port,host:port`: correct them in `Kafka::new` or in the provider",
+        "the Kafka brokers {} are not of the form `host:port,host:port`: correct them in `Kafka::new` or in the \
+         provider",
         redacted(brokers)
     ))
 }
 
-/// The brokers that a client starts from.
 pub(super) fn brokers(config: &ClientConfig) -> &str {
     config.get(BROKERS).unwrap_or_default()
 }
 
-/// Explains a time-out. librdkafka reports bad credentials and TLS errors only when it is polled.
+/// Explains a timeout. librdkafka reports bad credentials and TLS errors only when it is polled.
 pub(super) fn connect_error<C: ConsumerContext>(
     config: &ClientConfig,
     client: &BaseConsumer<C>,
@@ -184,17 +207,17 @@ pub(super) fn connect_error<C: ConsumerContext>(
         .or_else(|| events.find(is_security));
     let (what, remedy) = match cause {
         Some(RDKafkaErrorCode::SSL) => (
-            "could not be agreed with on encryption",
-            "check the settings that begin with `ssl.`, and that the brokers speak TLS on this port",
+            "failed the TLS handshake",
+            "check the `ssl.*` settings, and that the brokers accept TLS on this port",
         ),
         Some(_) => (
-            "refuses the credentials",
-            "check user and password (`sasl.username`, `sasl.password`) and `sasl.mechanisms`",
+            "rejected the credentials",
+            "check `sasl.username`, `sasl.password` and `sasl.mechanisms`",
         ),
         None => (
-            "does not answer",
-            "check that the brokers run, and hosts and ports in `Kafka::new`; where they want TLS or SASL, set \
-             `security.protocol`",
+            "does not respond",
+            "check that the brokers are running and that the hosts and ports in `Kafka::new` are correct; if the \
+             brokers require TLS or SASL, set `security.protocol`",
         ),
     };
     SourceError::new(format!(
@@ -204,7 +227,7 @@ pub(super) fn connect_error<C: ConsumerContext>(
     ))
 }
 
-/// librdkafka's settings; the last one wins.
+/// librdkafka settings. The last value for a name wins.
 #[derive(Clone, Default)]
 pub(super) struct Settings(Vec<(String, String)>);
 
@@ -214,7 +237,7 @@ impl Settings {
     }
 }
 
-/// Names alone: a value can be a password.
+/// Shows only the names, because a value may be a password.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list()
@@ -228,7 +251,7 @@ pub(super) fn config_error(error: &KafkaError) -> String {
     let KafkaError::ClientConfig(result, why, name, value) = error else {
         return error.to_string();
     };
-    // An unknown name may be a misspelled password. Where a choice is invalid, `why` quotes it.
+    // An unknown name may be a misspelled password setting. If a choice is invalid, `why` quotes it anyway.
     let is_secret = *result == RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN
         || name.contains("sasl")
         || name.contains("ssl");
@@ -236,15 +259,14 @@ pub(super) fn config_error(error: &KafkaError) -> String {
     let remedy = if why.contains("not available at build time")
         || why.contains("not supported in this build")
     {
-        "for encryption and SASL switch on the feature `kafka-ssl` of inbox-runtime, for anything else name `rdkafka` \
-         among your dependencies and switch it on there"
+        "for TLS and SASL, enable the `kafka-ssl` feature of inbox-runtime; for anything else, add `rdkafka` to your \
+         dependencies and enable the feature there"
     } else {
-        "correct it in `set`; librdkafka's CONFIGURATION.md lists all of them"
+        "correct it in `set`; librdkafka's CONFIGURATION.md lists all settings"
     };
-    format!("the Kafka setting `{name}` = `{value}` is refused ({why}): {remedy}")
+    format!("the Kafka setting `{name}` = `{value}` is invalid ({why}): {remedy}")
 }
 
-/// Whether a switch of librdkafka is on.
 pub(super) fn is_on(value: &str) -> bool {
     matches!(
         value.to_ascii_lowercase().as_str(),

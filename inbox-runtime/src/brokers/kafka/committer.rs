@@ -13,10 +13,10 @@ use super::member::Member;
 use super::state::WindowId;
 use super::window::{Checkpoint, Window};
 
-/// The least time between the commits of a busy member.
+/// The minimum time between the commits of a busy member.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// The pause after a failed commit.
+/// The delay after a failed commit.
 const BACKOFF: Duration = Duration::from_millis(250);
 
 pub(super) struct Committer {
@@ -60,7 +60,6 @@ impl Committer {
         !self.in_flight.is_empty()
     }
 
-    /// Lets the next commit go without a pause.
     pub(super) fn skip_delay(&mut self) {
         self.not_before = Instant::now();
     }
@@ -69,7 +68,7 @@ impl Committer {
     pub(super) fn send(&mut self, member: &Member) {
         let now = Instant::now();
         let mut state = member.shared.lock();
-        // A blocked record skips the interval, but not the back-off.
+        // A blocked record skips the interval, but not the backoff.
         let is_urgent = !self.has_failed && state.windows.values().any(Window::is_blocked);
         if self.is_busy() || now < self.not_before && !is_urgent {
             return;
@@ -97,11 +96,11 @@ impl Committer {
         if self.requests.send(offsets).is_err() {
             member
                 .shared
-                .lose("the thread that commits to Kafka has ended".to_owned());
+                .lose("the Kafka commit thread exited unexpectedly".to_owned());
         }
     }
 
-    /// Applies the result of the commit in flight, if it has come.
+    /// Applies the result of the commit in flight, if it has arrived.
     pub(super) fn receive(&mut self, member: &Member) {
         let Ok(result) = self.results.try_recv() else {
             return;
@@ -124,8 +123,8 @@ impl Committer {
     fn on_failure(&mut self, error: &KafkaError) {
         if error.rdkafka_error_code() == Some(Code::OffsetMetadataTooLarge) {
             tracing::warn!(
-                "the brokers keep no metadata of committed offsets, so after a crash it is not known which records were \
-                 started: raise their `offset.metadata.max.bytes` to 64 at least"
+                "the brokers reject the metadata of committed offsets, so the records in flight during a crash cannot \
+                 be identified: raise the brokers' `offset.metadata.max.bytes` to at least 64"
             );
             self.sends_metadata = false;
             return;
@@ -134,13 +133,13 @@ impl Committer {
         self.has_failed = true;
         match error.rdkafka_error_code() {
             Some(Code::RebalanceInProgress | Code::IllegalGeneration | Code::UnknownMemberId) => {
-                tracing::debug!(%error, "the group is changing; the commit is tried again")
+                tracing::debug!(%error, "the group is rebalancing; retrying the offset commit")
             }
-            _ => tracing::warn!(%error, "a commit failed; trying again"),
+            _ => tracing::warn!(%error, "an offset commit failed; retrying"),
         }
     }
 
-    /// Waits for the commit in flight, and releases the thread's hold on the client.
+    /// Waits for the commit in flight, and drops the thread's reference to the client.
     pub(super) fn join(self) {
         drop(self.requests);
         let _ = self.thread.join();

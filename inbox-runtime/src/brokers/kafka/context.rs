@@ -1,4 +1,4 @@
-//! librdkafka's callbacks: its log, and rebalances.
+//! librdkafka's callbacks for logs, errors and rebalances.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,15 +18,15 @@ pub(super) type Client = BaseConsumer<Context>;
 pub(super) struct Context {
     rebalances: Mutex<Vec<Rebalance>>,
     is_closing: AtomicBool,
-    /// The client met an error that a new one, with the current endpoint, may not meet.
+    /// Set after an error that a new client with the current endpoint might avoid.
     pub(super) is_stale: Arc<AtomicBool>,
 }
 
-/// librdkafka waits until each is answered with [`assign`] or [`unassign`].
+/// librdkafka waits until each rebalance is completed with [`assign`] or [`unassign`].
 pub(super) enum Rebalance {
     Assigned(TopicPartitionList),
     Revoked(TopicPartitionList),
-    /// The group has evicted this member and given the partitions to others already.
+    /// The group has evicted this member and already reassigned the partitions.
     Lost(TopicPartitionList),
 }
 
@@ -35,7 +35,7 @@ impl Context {
         std::mem::take(&mut lock(&self.rebalances))
     }
 
-    /// Answers pending rebalances, and from now on each at once. Otherwise closing the client would hang.
+    /// Completes pending rebalances, and later ones as they arrive. Otherwise closing the client would hang.
     pub(super) fn close(&self, client: &Client) {
         self.is_closing.store(true, Ordering::Relaxed);
         for rebalance in self.take_rebalances() {
@@ -77,7 +77,7 @@ impl ClientContext for Context {
 }
 
 impl ConsumerContext for Context {
-    /// Only queues it, so that the poller can go on polling while handlers finish.
+    /// Only queues the rebalance, so that the poller can keep polling while handlers finish.
     fn rebalance(&self, client: &Client, what: RDKafkaRespErr, list: &mut TopicPartitionList) {
         let rebalance = match what {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assigned,
@@ -104,6 +104,6 @@ pub(super) fn unassign(client: &Client, partitions: &TopicPartitionList) {
         _ => client.unassign(),
     };
     if let Err(error) = done {
-        tracing::warn!(%error, "the partitions cannot be given up");
+        tracing::warn!(%error, "cannot unassign the partitions");
     }
 }

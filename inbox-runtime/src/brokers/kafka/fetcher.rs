@@ -1,7 +1,7 @@
 //! Moves records from librdkafka's queues to the deliveries, within the prefetch.
 //!
-//! Each partition has a queue of its own, where records wait while the main queue is still polled. That keeps a member
-//! with slow handlers in its group.
+//! Each partition has its own queue, so records can wait there while the main queue is still polled. This keeps a
+//! member with slow handlers in its group.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::message;
 use super::state::WindowId;
 use super::window::{Inherited, Window};
 
-/// How often the client is asked how far it has read.
+/// How often the client's read positions are checked.
 const POSITION_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -34,20 +34,20 @@ struct Partition {
     number: i32,
     window: WindowId,
     queue: PartitionQueue<Context>,
-    /// Records that came by the main queue before this one was split off, or that may not start yet.
+    /// Records that arrived on the main queue before this one was split off, or that may not start yet.
     buffered: VecDeque<Record>,
 }
 
 struct Record {
     offset: i64,
-    /// `None`: to be skipped.
+    /// `None` for a record that is skipped.
     envelope: Option<Envelope>,
 }
 
 impl Fetcher {
     pub(super) fn add(&mut self, member: &Member, topic: &str, number: i32, inherited: Inherited) {
         let Some(mut queue) = member.client.split_partition_queue(topic, number) else {
-            let why = format!("partition {number} of `{topic}` has no queue");
+            let why = format!("librdkafka has no queue for partition {number} of `{topic}`");
             return member.shared.lose(why);
         };
         let waking = Arc::clone(&member.shared);
@@ -62,14 +62,14 @@ impl Fetcher {
         });
     }
 
-    /// Stops reading a partition. Returns its window.
+    /// Stops reading a partition and returns its window.
     pub(super) fn remove(&mut self, topic: &str, number: i32) -> Option<WindowId> {
         let window = self.find(topic, number)?.window;
         self.partitions.retain(|other| other.window != window);
         Some(window)
     }
 
-    /// Keeps a record of the main queue, unless its partition was revoked.
+    /// Buffers a record from the main queue, unless its partition was revoked.
     pub(super) fn buffer(&mut self, record: &BorrowedMessage<'_>, options: &Options) {
         if let Some(partition) = self.find(record.topic(), record.partition()) {
             partition.buffered.push_back(Record::new(record, options));
@@ -82,7 +82,7 @@ impl Fetcher {
             .find(|partition| *partition.topic == *topic && partition.number == number)
     }
 
-    /// Delivers as many records as there is room for. Returns whether there were any.
+    /// Delivers as many records as the prefetch allows. Returns `true` if there were any.
     pub(super) fn fetch(&mut self, member: &Member) -> bool {
         let room = member.shared.lock().room(member.options.prefetch);
         let mut has_delivered = false;
@@ -145,7 +145,7 @@ impl Fetcher {
 }
 
 impl Partition {
-    /// The next record, if it may be started.
+    /// Returns the next record, if it may start.
     fn next(&mut self, member: &Member) -> Option<Record> {
         let record = match self.buffered.pop_front() {
             Some(record) => record,
@@ -159,12 +159,12 @@ impl Partition {
         let window = state.windows.get_mut(&self.window)?;
         let offset = record.offset;
         if window.is_past(offset) {
-            // The topic was recreated or its log truncated: the old offsets name other records now.
+            // The topic was recreated or its log truncated, so the old offsets now refer to different records.
             let from = window.first_open().map_or(offset, |open| open.min(offset));
             tracing::warn!(
                 offset,
                 from,
-                "a partition has other records than before, and is read again"
+                "a partition was truncated or recreated; reading it again"
             );
             let (topic, prefetch) = (Arc::clone(&self.topic), member.options.prefetch);
             let new = Window::new(topic, self.number, Inherited::Nothing, prefetch);
@@ -187,7 +187,10 @@ impl Partition {
         shared.with_window(self.window, |window| window.seek(offset));
         let offset = Offset::Offset(offset);
         if let Err(error) = client.seek(&self.topic, self.number, offset, Duration::ZERO) {
-            shared.lose(format!("`{}` cannot be read again ({error})", self.topic));
+            shared.lose(format!(
+                "cannot seek in the topic `{}` ({error})",
+                self.topic
+            ));
         }
     }
 }

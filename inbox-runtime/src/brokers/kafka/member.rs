@@ -31,9 +31,9 @@ pub(super) struct Options {
     pub(super) fencing: Fencing,
 }
 
-/// Until when, and why, a source stays out of its group after another member took its `group.instance.id`.
+/// Keeps a source out of its group for a while after another member took its `group.instance.id`.
 ///
-/// Joining at once would throw the other one out, and both would look healthy while neither gets anywhere.
+/// Rejoining immediately would evict the other member, and both would look healthy while neither makes progress.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Fencing(Arc<Mutex<Option<(Instant, String)>>>);
 
@@ -66,7 +66,7 @@ impl Member {
         }
         client.subscribe(&topics).map_err(|error| {
             SourceError::new(format!(
-                "the topics {topics:?} cannot be subscribed to ({error})"
+                "cannot subscribe to the topics {topics:?} ({error})"
             ))
         })?;
         Ok(Self {
@@ -85,7 +85,7 @@ impl Member {
             KafkaError::MessageConsumption(code) => (*code, false),
             _ => return tracing::warn!(%error, "Kafka"),
         };
-        // The event of a fatal error does not always say which.
+        // The event for a fatal error does not always carry the actual code.
         let fatal = self.client.client().fatal_error();
         let (code, is_fatal) = fatal.map_or((code, is_fatal), |(code, _)| (code, true));
         let remedy = match code {
@@ -96,32 +96,32 @@ impl Member {
             }
             Code::UnknownTopicOrPartition | Code::UnknownTopic => "was the topic deleted?",
             Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed => {
-                "give its user the permission READ for the topic and the group"
+                "grant the user READ permission on the topic and the group"
             }
             Code::InconsistentGroupProtocol => {
-                "the other members of the group use other values of `partition.assignment.strategy`: set the same, or \
-                 use a group of its own"
+                "the other members of the group use a different `partition.assignment.strategy`: use the same \
+                 strategy, or a separate group"
             }
             Code::InvalidSessionTimeout => {
-                "the broker's `group.min.session.timeout.ms` and `group.max.session.timeout.ms` do not allow this \
-                 `session.timeout.ms`"
+                "set `session.timeout.ms` between the broker's `group.min.session.timeout.ms` and \
+                 `group.max.session.timeout.ms`"
             }
             Code::AutoOffsetReset => {
                 "the group has no valid offset, and `auto.offset.reset` is `error`: set the group's offsets"
             }
-            Code::Authentication | Code::SaslAuthenticationFailed => "check user and password",
-            // The client would refetch these records for ever and block their partition.
+            Code::Authentication | Code::SaslAuthenticationFailed => "check the user and password",
+            // The client would refetch these records forever and block their partition.
             Code::NotImplemented => {
-                "records are compressed in a way that this build cannot read: name `rdkafka` among your dependencies \
-                 and switch on its feature `zstd`"
+                "this build does not support the records' compression: add `rdkafka` to your dependencies and enable \
+                 its feature `zstd`"
             }
             Code::BadCompression | Code::BadMessage => {
-                "records are damaged; set the group's offset behind them, or repair the log"
+                "records are corrupt: move the group's offset past them, or repair the log"
             }
             Code::MessageSizeTooLarge => {
                 "a record is too large to be fetched: raise `receive.message.max.bytes`"
             }
-            _ if is_fatal => "the client cannot go on",
+            _ if is_fatal => "the client cannot recover",
             _ => return tracing::warn!(%error, "Kafka"),
         };
         self.shared.lose(format!(
@@ -138,8 +138,8 @@ impl Member {
             ..
         } = &self.options;
         let why = format!(
-            "another member of the Kafka group `{}` has the `group.instance.id` `{}` too: give each source of each \
-             process its own",
+            "another member of the Kafka group `{}` also uses the `group.instance.id` `{}`: give each source in each \
+             process a unique id",
             config.get("group.id").unwrap_or_default(),
             config.get("group.instance.id").unwrap_or_default(),
         );
@@ -147,12 +147,12 @@ impl Member {
         self.shared.lose(why);
     }
 
-    /// A broker has answered.
+    /// Records that a broker has responded.
     pub(super) fn end_outage(&self) {
         self.outage_since.set(None);
     }
 
-    /// librdkafka reconnects by itself, but after a whole session without a broker the group has evicted the member.
+    /// librdkafka reconnects automatically, but the group evicts a member that is unreachable for a whole session.
     pub(super) fn check_outage(&self) {
         let timeout = self.options.session_timeout;
         let since = self.outage_since.get();
@@ -163,7 +163,7 @@ impl Member {
         let topic = self.options.topics.first().map(String::as_str);
         if let Err(error) = self.client.fetch_metadata(topic, Duration::from_secs(1)) {
             self.shared.lose(format!(
-                "no broker of Kafka at `{}` has answered for {timeout:?} ({error})",
+                "no Kafka broker at `{}` has responded for {timeout:?} ({error})",
                 brokers(&self.options.config)
             ));
         }
@@ -185,7 +185,7 @@ fn check_topic(config: &ClientConfig, client: &Client, topic: &str) -> Result<()
             brokers(config)
         ),
         Some(Code::TopicAuthorizationFailed) => format!(
-            "the topic `{topic}` may not be read: give its user the permission READ for the topic and the group"
+            "access to the topic `{topic}` is denied: grant the user READ permission on the topic and the group"
         ),
         Some(code) => format!("the topic `{topic}` cannot be consumed ({code})"),
     }))

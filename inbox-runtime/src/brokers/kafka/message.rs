@@ -1,4 +1,4 @@
-//! Kafka records as envelopes, and back.
+//! Conversions between Kafka records and envelopes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,7 +15,7 @@ pub(super) const TYPE: &str = "message-type";
 const CORRELATION_ID: &str = "correlation-id";
 const CONTENT_TYPE: &str = "content-type";
 
-/// What an envelope has no field for.
+/// Headers for the parts of a record that an envelope has no field for.
 const KEY: &str = "kafka-key";
 const TOMBSTONE: &str = "kafka-tombstone";
 
@@ -61,8 +61,8 @@ pub(super) fn envelope(
     envelope
 }
 
-/// Of a header whose name is not UTF-8 only a mark remains. Brokers accept it, and rdkafka has no safe way to look at
-/// its name or value that does not panic.
+/// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka panics on any
+/// safe access to the header.
 fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
     (0..headers.count()).filter_map(|index| {
         let mark = Header {
@@ -109,7 +109,7 @@ pub(super) fn headers(envelope: &Envelope) -> Result<OwnedHeaders, String> {
         for value in envelope.headers.get_all(key) {
             if value != property.as_bytes() {
                 return Err(format!(
-                    "its header `{key}` and the property that this header stands for have different values"
+                    "its header `{key}` differs from the envelope field that is sent in that header"
                 ));
             }
             is_there = true;
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(read.correlation_id.as_deref(), Some("c-1"));
         assert_eq!(read.key.as_deref(), Some("acc-1"));
         assert_eq!(read.published_at, Some(UNIX_EPOCH + Duration::from_secs(1)));
-        // And it can be passed on as it is.
+        // A received envelope can be published again unchanged.
         let again = record(Some(b"{}"), None, headers(&read).unwrap());
         assert_eq!(again.headers().unwrap().count(), 5);
     }

@@ -1,7 +1,8 @@
 //! Apache Kafka, through librdkafka.
 //!
-//! librdkafka blocks, so each assignment has a thread, the `poller`. It drives the group `member`, the `fetcher` and the
-//! `committer`, and meets the async `assignment` in `state`, which has one `window` of offsets per partition.
+//! librdkafka blocks, so each assignment has a thread, the `poller`, which drives the group `member`, the `fetcher` and
+//! the `committer`. It communicates with the async `assignment` through `state`, which holds one `window` of offsets
+//! per partition.
 
 mod assignment;
 mod broker;

@@ -1,4 +1,4 @@
-//! The loop of an assignment's thread: poll, rebalance, fetch, commit, and in the end leave the group.
+//! The loop of an assignment's thread: poll, rebalance, fetch, commit, and finally leave the group.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +15,13 @@ use super::member::{Member, Options};
 use super::state::{Shared, WindowId};
 use super::window::{Checkpoint, Inherited, Window};
 
-/// For reading the committed offsets of new partitions. Without them, more records than necessary are in doubt.
+/// For reading the committed offsets of new partitions. Without them, extra records count as redelivered.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For the last commit before partitions are given up.
+/// For the last commit before partitions are released.
 const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest sleep between two polls, and the same while a deadline or a commit is pending.
+/// The longest sleep between two polls. `SHORT_TICK` applies while a deadline or a commit is pending.
 const TICK: Duration = Duration::from_millis(250);
 const SHORT_TICK: Duration = Duration::from_millis(10);
 
@@ -33,7 +33,7 @@ pub(super) struct Poller {
     close_by: Option<Instant>,
 }
 
-/// Partitions that move to another member, and how long their handlers and their last commit are waited for.
+/// Partitions that are moving to another member, with the deadlines for their handlers and their last commit.
 struct Revocation {
     partitions: TopicPartitionList,
     windows: Vec<WindowId>,
@@ -45,7 +45,7 @@ impl Poller {
     pub(super) fn new(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
         let member = Member::subscribe(options, shared)?;
         let committer = Committer::start(&member).map_err(|error| {
-            SourceError::with_source("no thread for the commits to Kafka", error)
+            SourceError::with_source("cannot start the Kafka commit thread", error)
         })?;
         Ok(Self {
             member,
@@ -58,7 +58,7 @@ impl Poller {
 
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.member.shared);
-        // Apart, because a client that is dropped in the middle of a rebalance hangs.
+        // `close` must run even if `serve` panics, because dropping a client during a rebalance hangs.
         shared.lose_on_panic(|| self.serve());
         shared.lose_on_panic(|| self.close());
     }
@@ -89,7 +89,7 @@ impl Poller {
         std::thread::park_timeout(if is_pending { SHORT_TICK } else { TICK });
     }
 
-    /// Drains the main queue. Returns whether it held anything.
+    /// Drains the main queue. Returns `true` if it was not empty.
     fn poll(&mut self) -> bool {
         let mut is_busy = false;
         // A poll that only served a callback looks empty, so it takes two to be sure.
@@ -120,7 +120,7 @@ impl Poller {
     fn on_assigned(&mut self, partitions: &TopicPartitionList) {
         let committed = self.committed(partitions);
         if let Err(error) = assign(&self.member.client, partitions) {
-            let why = format!("the partitions given by the group cannot be taken ({error})");
+            let why = format!("cannot accept the partitions that the group assigned ({error})");
             return self.member.shared.lose(why);
         }
         for entry in partitions.elements() {
@@ -165,7 +165,7 @@ impl Poller {
         let windows = self.stop_fetching(partitions);
         tracing::warn!(
             partitions = windows.len(),
-            "the group has given this member's partitions to others; what is in flight comes again there"
+            "the group evicted this member; its messages in flight will be redelivered to the new owners"
         );
         self.member.shared.lock().close_windows(&windows);
         unassign(&self.member.client, partitions);
@@ -179,7 +179,7 @@ impl Poller {
             .collect()
     }
 
-    /// Gives revoked partitions up once they are settled and committed, or their time is over.
+    /// Releases revoked partitions once they are settled and committed, or their deadlines have passed.
     fn finish_revocation(&mut self) {
         let Some(revocation) = &self.revocation else {
             return;
@@ -199,7 +199,7 @@ impl Poller {
         if is_in_flight || !is_committed {
             tracing::warn!(
                 waited = ?self.member.options.revoke_timeout,
-                "partitions are given up while handlers are running; their messages come again elsewhere"
+                "releasing partitions with unfinished or uncommitted messages; the new owner will receive them again"
             );
         }
         unassign(&self.member.client, &revocation.partitions);

@@ -17,7 +17,7 @@ use super::context::Context;
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within};
 
-/// No client is replaced sooner, or an outage would make one for each message that waits.
+/// Without a minimum, an outage would create a new client for each waiting message.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// librdkafka's default.
@@ -26,21 +26,34 @@ const MESSAGE_MAX_BYTES: usize = 1_000_000;
 const DEFAULTS: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
     ("acks", "all"),
-    // The same partition for a key as the Java producer chooses.
+    // Maps keys to the same partitions as the Java producer.
     ("partitioner", "murmur2_random"),
-    // A topic that is not known after this time does not exist.
+    // A topic that is still unknown after this time is treated as missing.
     ("topic.metadata.propagation.max.ms", "5000"),
 ];
 
-/// Publishes to a Kafka cluster and waits for the delivery reports; made by [`Kafka::publisher`].
+/// A [`Publisher`] for Kafka, created by [`Kafka::publisher`].
 ///
-/// The destination is a topic. A message is published once all in-sync replicas have it (`acks=all`); the producer is
-/// idempotent, so its own retries are stored once. A message without a report counts as not published, although it may
-/// have arrived. The publisher connects with its first message, and anew after its client was refused or cut off; clones
-/// share the client.
+/// The destination is a topic name. A publish succeeds once all in-sync replicas have the message (`acks=all`). The
+/// producer is idempotent, so its internal retries do not create duplicates. If no delivery report arrives, the publish
+/// fails, although the broker may have stored the message.
 ///
-/// [`Envelope::key`] is the record's key, which decides the partition as Kafka's own producers do. Id, type, content
-/// type and correlation id are headers: `message-id`, `message-type`, `content-type`, `correlation-id`.
+/// The publisher connects on its first publish, and creates a new client after an authentication or connection failure.
+/// Clones share the client.
+///
+/// [`Envelope::key`] becomes the record's key, and selects the same partition as in Kafka's Java producer. The id,
+/// type, content type and correlation id are sent in the headers `message-id`, `message-type`, `content-type` and
+/// `correlation-id`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Inbox, brokers::Kafka};
+/// # fn example(pool: sqlx::PgPool) {
+/// let cluster = Kafka::new("localhost:9092");
+/// let builder = Inbox::builder(pool).relay(cluster.publisher());
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct KafkaPublisher {
     cluster: Kafka,
@@ -63,7 +76,7 @@ impl Producer {
 }
 
 impl Kafka {
-    /// A publisher that waits for the delivery reports.
+    /// Creates a publisher for this cluster. It connects on its first publish.
     #[must_use]
     pub fn publisher(&self) -> KafkaPublisher {
         KafkaPublisher {
@@ -76,7 +89,16 @@ impl Kafka {
 }
 
 impl KafkaPublisher {
-    /// A setting of librdkafka for this publisher, for example `compression.type` or `linger.ms`.
+    /// Sets a librdkafka property for this publisher, overriding [`Kafka::set`].
+    ///
+    /// Publishing fails if you disable `enable.idempotence` or set `acks` to anything other than `all`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let publisher = cluster.publisher().set("compression.type", "lz4");
+    /// ```
     #[must_use]
     pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.set(name, value);
@@ -84,7 +106,15 @@ impl KafkaPublisher {
         self
     }
 
-    /// How long to wait for a delivery report. The default is 30 seconds.
+    /// Sets how long a publish waits for its delivery report. Defaults to 30 seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let publisher = cluster.publisher().confirm_timeout(Duration::from_secs(10));
+    /// ```
     #[must_use]
     pub fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -181,7 +211,7 @@ impl KafkaPublisher {
 
 fn contradiction(name: &str, value: &str) -> String {
     format!(
-        "the Kafka setting `{name}` is `{value}`, with which a message can be lost or stored twice: remove it"
+        "the Kafka setting `{name}` is `{value}`, which can lose or duplicate messages: remove it"
     )
 }
 

@@ -21,8 +21,8 @@ const MAX_TOPIC_BYTES: usize = 249;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The smallest `max.poll.interval.ms`, in milliseconds: the client is polled at least four times a second, and a
-/// revoked partition gets half of the interval to finish what is in flight.
+/// The smallest `max.poll.interval.ms`. The client is polled at least four times a second, and a revoked partition gets
+/// half of the interval to finish its records in flight.
 const MIN_POLL_INTERVAL: u64 = 5_000;
 
 const DEFAULTS: [(&str, &str); 8] = [
@@ -38,63 +38,79 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("max.poll.interval.ms", "300000"),
 ];
 
-/// Topics of a Kafka cluster as a source of messages; made by [`Kafka::topic`].
+/// A source that consumes Kafka topics as a member of a consumer group, created by [`Kafka::topic`].
 ///
-/// Each time it is opened, it joins its consumer group as a new member. Of each partition it commits only the
-/// contiguous prefix of records that are done. It reads at most 10,000 records (or the prefetch, if that is more) from the
-/// first one that is not done; then that partition waits.
+/// Records can finish out of order, so the source commits a partition's offset only up to the first unfinished record.
+/// It reads at most 10,000 records ahead of that one (or the prefetch, if that is larger), and then the partition
+/// waits. Each time the source is opened, it joins the group as a new member.
 ///
-/// # What becomes of a record
+/// # Messages
 ///
-/// Headers, key, timestamp and value are in the [`Envelope`](inbox_core::Envelope); the value is not touched. The headers
-/// `message-id`, `message-type`, `content-type` and `correlation-id` also fill the properties of that name. The id is
-/// a CloudEvent's `source` and `id`, else the header `message-id` or `id`; never topic, partition and offset, because a
-/// producer that repeats itself writes a second record at another offset.
+/// The [`Envelope`](inbox_core::Envelope) contains the record's headers, key, timestamp and unmodified value. The
+/// headers `message-id`, `message-type`, `content-type` and `correlation-id` also fill the corresponding fields.
 ///
-/// A null body (a tombstone) is an empty payload with the header `kafka-tombstone`. It is `None` to a handler that takes an
-/// `Option` and undecodable for one that needs a value, unless [`skip_null_bodies`](Self::skip_null_bodies) passes it over.
-/// Where the partition is the envelope's key, the record's own is in the header `kafka-key`. The client cannot read a
-/// header whose name is not UTF-8: it arrives as U+FFFD without a value.
+/// The message id is a CloudEvent's `source` and `id`, or else the header `message-id` or `id`. The topic, partition
+/// and offset are never used, because a producer that retries writes a second record at a different offset.
 ///
-/// # Order
+/// A record with a null value (a tombstone) has an empty payload and the header `kafka-tombstone`. A handler that takes
+/// an `Option` receives `None`; for other handlers, decoding fails. Use [`skip_null_bodies`](Self::skip_null_bodies) to
+/// skip tombstones.
 ///
-/// Records with the same key, which are in one partition, go to one worker, one after another; records without a key and
-/// those with different ones do not wait for each other. [`ordered_by_partition`](Self::ordered_by_partition) keeps the
-/// order of all records of a partition. A handler's own `order_by` goes before both.
+/// The client cannot read a header whose name is not UTF-8. Such a header arrives with the name U+FFFD and no value.
 ///
-/// # What comes again
+/// # Ordering
 ///
-/// Kafka has neither delays nor redelivery. The runtime keeps short delays in memory and parks a message in the
-/// database for long ones, so no partition stalls. Uncommitted records of a partition that moves are delivered again to
-/// the new owner, which skips those that were processed.
+/// Records with the same key are handled sequentially. Records with different keys, or without a key, can run
+/// concurrently. Use [`ordered_by_partition`](Self::ordered_by_partition) to preserve the order of a whole partition. A
+/// handler's `order_by` option overrides both.
 ///
-/// A message can crash its process, so starts are counted for records that were in flight during a crash. To identify
-/// them, the metadata of each committed offset says how far records may have been started, and none is delivered beyond
-/// that. Without this metadata (offsets set by hand), one prefetch of records counts as started.
+/// # Retries and redelivery
 ///
-/// If a partition's log shrinks below what was read (the topic was recreated, or a broker lost its tail), it is read
-/// again from there. Still, delete a topic only while nobody consumes it: if the new one has grown past the old offset
-/// by the next fetch, the client continues in the middle, and this cannot be detected.
+/// Kafka cannot delay or redeliver a single record. The runtime waits out short retry delays in memory and parks the
+/// message in the database for longer ones, so the partition does not stall. When a partition moves, its new owner
+/// receives the uncommitted records again and skips those that were already processed.
 ///
-/// # Compressed records
+/// To detect a message that crashes the process, the runtime counts the starts of records that were in flight during a
+/// crash. The source identifies those records by storing an upper bound in the metadata of each committed offset, and
+/// never delivering a record beyond it. If the metadata is missing, for example after a manual offset reset, the first
+/// `prefetch` records count as already started.
 ///
-/// Gzip, Snappy and LZ4 are read. For Zstandard name `rdkafka` among your dependencies and switch its feature `zstd` on; until
-/// then the source is down with that reason.
+/// If a partition's log shrinks below the current position, because the topic was recreated or a broker lost data, the
+/// source rewinds and reads it again. Even so, delete a topic only while it has no consumers. If the new topic grows
+/// past the old offset before the next fetch, the client continues from that offset and silently skips the earlier
+/// records.
+///
+/// # Compression
+///
+/// Gzip, Snappy and LZ4 are supported by default. For Zstandard, add `rdkafka` to your dependencies and enable its
+/// `zstd` feature. Without it, the source goes down at the first such record and reports the reason.
 ///
 /// # Rebalances
 ///
-/// When a partition is revoked, none of its records starts any more, running handlers get
-/// [`revoke_timeout`](Self::revoke_timeout) to finish, and the offset is committed. A partition that was lost, because
-/// the group evicted this member, is not committed. The default `partition.assignment.strategy` is
-/// `cooperative-sticky`; all members of a group need the same.
+/// When a partition is revoked, no more of its records start. Running handlers get
+/// [`revoke_timeout`](Self::revoke_timeout) to finish, and then the offset is committed. If the group has already
+/// evicted this member, the offset is not committed.
 ///
-/// A `group.instance.id` must be unique in its group. When another process takes it, the source is down with that reason
-/// for the time of `session.timeout.ms`, and then joins again.
+/// The default `partition.assignment.strategy` is `cooperative-sticky`. All members of a group must use the same
+/// strategy.
+///
+/// A `group.instance.id` must be unique within its group. If another process takes it, the source reports the conflict,
+/// stays down for `session.timeout.ms`, and then rejoins.
 ///
 /// # Outages
 ///
-/// librdkafka connects again by itself, and what is unsettled stays valid while the group keeps the member. When no
-/// broker has answered for the time of `session.timeout.ms`, the source counts as lost and is opened anew.
+/// librdkafka reconnects automatically, and unacknowledged deliveries stay valid as long as the member remains in the
+/// group. If no broker responds for `session.timeout.ms`, the runtime closes the source and opens it again.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Inbox, brokers::Kafka};
+/// # fn example(pool: sqlx::PgPool) {
+/// let orders = Kafka::new("localhost:9092").topic("orders").group("billing");
+/// let builder = Inbox::builder(pool).source("orders", orders);
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct KafkaSource {
     cluster: Kafka,
@@ -111,12 +127,26 @@ pub struct KafkaSource {
 }
 
 impl Kafka {
-    /// A source that consumes the topic `name`; it needs a [`group`](KafkaSource::group).
+    /// Creates a source that consumes the topic `name`. You must also set its [`group`](KafkaSource::group).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing");
+    /// ```
     pub fn topic(&self, name: impl Into<String>) -> KafkaSource {
         self.topics([name])
     }
 
-    /// A source that consumes several topics as one.
+    /// Creates one source that consumes several topics. You must also set its [`group`](KafkaSource::group).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topics(["orders", "refunds"]).group("billing");
+    /// ```
     pub fn topics<T: Into<String>>(&self, names: impl IntoIterator<Item = T>) -> KafkaSource {
         KafkaSource {
             cluster: self.clone(),
@@ -139,17 +169,36 @@ impl Kafka {
 }
 
 impl KafkaSource {
-    /// The consumer group, which shares the partitions and remembers how far they are done. Required.
+    /// Sets the consumer group (`group.id`). This setting is required.
+    ///
+    /// The members of a group share the partitions and their committed offsets.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing");
+    /// ```
     #[must_use]
     pub fn group(self, name: impl Into<String>) -> Self {
         self.set("group.id", name)
     }
 
-    /// A setting of librdkafka for this source, for example `session.timeout.ms` or `group.instance.id`.
+    /// Sets a librdkafka property for this source, overriding [`Kafka::set`].
+    ///
+    /// [`InboxBuilder::build`](crate::InboxBuilder::build) rejects invalid properties, and those that would lose
+    /// records, such as `enable.auto.commit=true` or `auto.offset.reset=latest`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing").set("session.timeout.ms", "10000");
+    /// ```
     #[must_use]
     pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.set(name, value);
-        // No longer the member that it was cloned from.
+        // This is now a different member than the source it was cloned from.
         self.fencing = Fencing::default();
         self
     }
@@ -158,50 +207,105 @@ impl KafkaSource {
         "a CloudEvent's `source` and `id`, the headers `message-id` (also [`IdSource::Property`]) and `id`."
     );
 
-    /// The header that holds the message type, unless the message is a CloudEvent. The default is `message-type`.
+    /// Sets the header that holds the message type. Defaults to `message-type`.
+    ///
+    /// For a CloudEvent, the event's own type is used instead.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing").type_header("eventType");
+    /// ```
     #[must_use]
     pub fn type_header(mut self, name: impl Into<String>) -> Self {
         self.type_header = name.into();
         self
     }
 
-    /// Keeps the order of all records of a partition, whatever their keys are: one after another, each when the one
-    /// before it is done or waits in the database.
+    /// Handles all records of a partition in order, regardless of their keys.
     ///
-    /// [`Envelope::key`](inbox_core::Envelope::key) is then `topic/partition` instead of the record's own key.
+    /// Each record starts after the previous one has finished or was parked in the database. By default, only records
+    /// with the same key are ordered.
+    ///
+    /// [`Envelope::key`](inbox_core::Envelope::key) becomes `topic/partition`, and the record's own key moves to the
+    /// header `kafka-key`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing").ordered_by_partition();
+    /// ```
     #[must_use]
     pub const fn ordered_by_partition(mut self) -> Self {
         self.ordered_by = OrderedBy::Partition;
         self
     }
 
-    /// Skips records without a body (tombstones of a compacted topic): they count as done, and no handler sees them.
+    /// Skips records with a null value, such as the tombstones of a compacted topic.
+    ///
+    /// Their offsets are committed without calling a handler. By default, they are delivered with an empty payload.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("customers").group("billing").skip_null_bodies();
+    /// ```
     #[must_use]
     pub const fn skip_null_bodies(mut self) -> Self {
         self.skips_null_bodies = true;
         self
     }
 
-    /// How long a revoked partition waits for running handlers, and the group with it. The default is 10 seconds; the
-    /// maximum is half of `max.poll.interval.ms`. A handler that takes longer may still commit; the new owner then
-    /// skips its message as a duplicate.
+    /// Sets how long a rebalance waits for the running handlers of a revoked partition.
+    ///
+    /// Defaults to 10 seconds, and is capped at half of `max.poll.interval.ms`. A handler that takes longer can still
+    /// commit its transaction. The partition's new owner then skips the message as a duplicate.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing").revoke_timeout(Duration::from_secs(30));
+    /// ```
     #[must_use]
     pub const fn revoke_timeout(mut self, wait: Duration) -> Self {
         self.revoke_timeout = wait;
         self
     }
 
-    /// Your promise of how far back the group's offsets are ever reset. Replaces the topic's `retention.ms` +
-    /// `segment.ms` in the check of the retention. Required for topics that keep records for ever, such as compacted
-    /// ones.
+    /// Declares the furthest that you will ever rewind the group's offsets.
+    ///
+    /// At startup, the inbox checks that its retention covers this window. Defaults to the topic's `retention.ms` plus
+    /// `segment.ms`. Set it for topics that keep records forever, such as compacted topics.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let week = Duration::from_secs(7 * 24 * 60 * 60);
+    /// let source = cluster.topic("customers").group("billing").redelivery_window(week);
+    /// ```
     #[must_use]
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.redelivery_window = Some(window);
         self
     }
 
-    /// The largest payload in bytes; by default the topic's `max.message.bytes`. The inbox refuses to start if the
-    /// database could not store such a message.
+    /// Declares the size of the largest payload, in bytes. Defaults to the topic's `max.message.bytes`.
+    ///
+    /// The inbox fails to start if the database could not store a message of this size.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// let source = cluster.topic("orders").group("billing").max_payload(256 * 1024);
+    /// ```
     #[must_use]
     pub const fn max_payload(mut self, bytes: u64) -> Self {
         self.max_payload = Some(bytes);
@@ -243,8 +347,8 @@ impl KafkaSource {
                 && is_on(value)
             {
                 problems.push(format!(
-                    "the Kafka setting `{name}` is `{value}`, which commits records before they are processed, and a \
-                     crash would lose them: remove it, offsets are committed by the source"
+                    "the Kafka setting `{name}` is `{value}`, which commits records before they are processed, so a \
+                     crash would lose them: remove it, because the source commits offsets itself"
                 ));
             }
         }
@@ -252,18 +356,17 @@ impl KafkaSource {
             && ["latest", "largest", "end"].contains(&&*value.trim().to_ascii_lowercase())
         {
             problems.push(format!(
-                "the Kafka setting `{name}` is `{value}`, which skips records whenever the group has no offset, also \
-                 after it expired: remove it (the inbox knows what it has processed). A new group that shall begin at \
-                 the end gets its offsets before the first start, with `kafka-consumer-groups --reset-offsets \
-                 --to-latest`"
+                "the Kafka setting `{name}` is `{value}`, which skips records whenever the group's offset is missing \
+                 or has expired: remove it. To start a new group at the end of the topic, run \
+                 `kafka-consumer-groups --reset-offsets --to-latest` before the first start"
             ));
         }
         if let Some((name, value)) = self.setting(&["isolation.level"])
             && value.trim().eq_ignore_ascii_case("read_uncommitted")
         {
             problems.push(format!(
-                "the Kafka setting `{name}` is `{value}`, with which records of aborted transactions would be \
-                 processed: remove it"
+                "the Kafka setting `{name}` is `{value}`, which delivers the records of aborted transactions: remove \
+                 it"
             ));
         }
         if let Some((name, value)) = self.setting(&["max.poll.interval.ms"])
@@ -272,8 +375,8 @@ impl KafkaSource {
                 .is_ok_and(|interval| interval < MIN_POLL_INTERVAL)
         {
             problems.push(format!(
-                "the Kafka setting `{name}` is {value}, and half of it is what a revoked partition has to finish its \
-                 work: set {MIN_POLL_INTERVAL} at least"
+                "the Kafka setting `{name}` is {value}, which leaves handlers too little time to finish during a \
+                 rebalance: set it to at least {MIN_POLL_INTERVAL}"
             ));
         }
         problems
@@ -311,8 +414,8 @@ impl Source for KafkaSource {
         });
         let instance = self.setting(&["group.instance.id"]).map(|(name, id)| {
             let description = format!(
-                "the Kafka `{name}` `{id}` in the group `{group}`, so they would throw each other out for ever: `set` \
-                 another one on each source, or read all topics with one (`Kafka::topics`)"
+                "the Kafka `{name}` `{id}` in the group `{group}`, so they would keep evicting each other: `set` a \
+                 different id on each source, or consume all topics with one source (`Kafka::topics`)"
             );
             Reservation::new(cluster, description)
         });
@@ -322,20 +425,22 @@ impl Source for KafkaSource {
     fn problems(&self) -> Vec<String> {
         let mut problems = self.cluster.problems(&self.settings);
         if self.topics.is_empty() {
-            problems.push("the Kafka source has no topic: name one in `Kafka::topics`".to_owned());
+            problems.push(
+                "the Kafka source has no topic: pass at least one to `Kafka::topics`".to_owned(),
+            );
         }
         for topic in &self.topics {
             let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
             if topic.is_empty() || topic.len() > MAX_TOPIC_BYTES || !topic.chars().all(is_legal) {
                 problems.push(format!(
-                    "`{topic}` is no name of a Kafka topic (1 to {MAX_TOPIC_BYTES} letters, digits, `.`, `_` and `-`): \
-                     correct it in `Kafka::topic`"
+                    "`{topic}` is not a valid Kafka topic name (1 to {MAX_TOPIC_BYTES} letters, digits, `.`, `_` and \
+                     `-`): correct it in `Kafka::topic`"
                 ));
             }
         }
         match self.setting(&["group.id"]) {
             None | Some((_, "")) => problems.push(format!(
-                "the Kafka source of {:?} has no consumer group (`group.id`), so nothing could be committed: name it \
+                "the Kafka source for {:?} has no consumer group (`group.id`), so it cannot commit offsets: set one \
                  with `.group(\"..\")`",
                 self.topics
             )),
@@ -348,7 +453,7 @@ impl Source for KafkaSource {
         problems
     }
 
-    /// The retention and the largest message of the topics.
+    /// Reads the topics' retention and maximum message size from the brokers.
     async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
         if self.redelivery_window.is_some() && self.max_payload.is_some() {

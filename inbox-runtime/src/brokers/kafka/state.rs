@@ -1,4 +1,4 @@
-//! What the poller's thread and the async halves of an assignment share.
+//! The state shared between the poller's thread and the async halves of an assignment.
 
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroUsize;
@@ -19,7 +19,7 @@ pub(super) type Location = (WindowId, i64);
 
 pub(super) struct Shared {
     state: Mutex<State>,
-    /// A delivery is ready, a commit was answered, or the assignment ended.
+    /// Notified when a delivery is ready, a commit completes, or the assignment ends.
     changed: Notify,
     poller: Thread,
 }
@@ -32,9 +32,9 @@ pub(super) struct State {
     unsettled: HashMap<u64, Location>,
     /// Deliveries that the runtime has not taken yet.
     pub(super) ready: VecDeque<Delivery>,
-    /// Nothing more is delivered; what was taken can still be settled.
+    /// Deliveries have stopped, but those already taken can still be settled.
     pub(super) is_stopping: bool,
-    /// Nothing more is settled either.
+    /// The assignment was dropped, so no more settles will arrive.
     pub(super) is_dropped: bool,
     /// The poller has ended.
     pub(super) is_closed: bool,
@@ -69,7 +69,7 @@ impl Shared {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `check` returns something. Cancel-safe: nothing is awaited after that.
+    /// Waits until `check` returns `Some`. This is cancel safe, because nothing is awaited afterward.
     pub(super) async fn wait_for<T>(&self, check: impl Fn(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -100,7 +100,7 @@ impl Shared {
         self.notify();
     }
 
-    /// Runs the work of a thread, whose death nobody would notice otherwise.
+    /// Runs a thread's work, and reports a panic that would otherwise go unnoticed.
     pub(super) fn lose_on_panic(&self, work: impl FnOnce()) {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
             self.lose("a thread of the Kafka consumer panicked".to_owned());
@@ -124,7 +124,7 @@ impl State {
         self.last_window
     }
 
-    /// Nothing more of these windows starts; handlers that are running may finish.
+    /// Stops deliveries from these windows. Running handlers may still finish.
     pub(super) fn revoke(&mut self, ids: &[WindowId]) {
         for (id, window) in &mut self.windows {
             window.is_revoked |= ids.contains(id);
@@ -134,7 +134,7 @@ impl State {
         self.ready = ready;
     }
 
-    /// Voids all deliveries of these windows.
+    /// Removes these windows, so that their deliveries can no longer be settled.
     pub(super) fn close_windows(&mut self, ids: &[WindowId]) {
         self.windows.retain(|id, _| !ids.contains(id));
         self.unsettled.retain(|_, (id, _)| !ids.contains(id));
@@ -150,12 +150,12 @@ impl State {
         prefetch.get().saturating_sub(self.unsettled.len())
     }
 
-    /// Delivers a record, unless it is in flight or done. One without an envelope is done at once.
+    /// Delivers a record, unless it is in flight or done. A record without an envelope is acked immediately.
     pub(super) fn deliver(&mut self, id: WindowId, offset: i64, envelope: Option<Envelope>) {
         let Some(window) = self.windows.get_mut(&id) else {
             return;
         };
-        // The partition's next owner reads what is not committed.
+        // The partition's next owner reads the uncommitted records.
         if window.is_revoked || self.is_stopping {
             return;
         }
@@ -173,7 +173,7 @@ impl State {
             .push_back(Delivery::new(envelope, token).redelivered(redelivered));
     }
 
-    /// `None` if the token is revoked.
+    /// Returns `None` if the token was revoked.
     pub(super) fn settle(
         &mut self,
         token: &SettleToken,
@@ -184,7 +184,7 @@ impl State {
         Some((id, offset))
     }
 
-    /// Returns whether a delivery is no longer worth starting. The revocation then does not wait for it.
+    /// Returns `true` if the delivery was revoked, and nacks it so that the rebalance does not wait for it.
     pub(super) fn discard_if_revoked(&mut self, token: &SettleToken) -> bool {
         let location = self.unsettled.get(&token.number());
         let window = location.and_then(|(id, _)| self.windows.get(id));
@@ -195,7 +195,7 @@ impl State {
         is_revoked
     }
 
-    /// From where partitions have to be read again.
+    /// Returns the offsets that partitions must seek back to.
     pub(super) fn take_nacked(&mut self) -> Vec<Location> {
         if self.is_stopping {
             return Vec::new();

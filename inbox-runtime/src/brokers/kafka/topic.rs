@@ -11,25 +11,23 @@ use rdkafka::error::RDKafkaErrorCode;
 
 use super::broker::{config_error, connect_error};
 
-/// Shorter than start-up waits, so that the cause of a time-out can still be reported.
+/// Shorter than the startup timeout, so that the cause of a timeout can still be reported.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Topics {
-    /// For how long a record can be read again.
+    /// How long a record can be read again.
     pub(super) retention: Option<Duration>,
     pub(super) max_payload: Option<u64>,
     pub(super) warnings: Vec<String>,
 }
 
-/// Asks for the settings of topics.
-///
-/// Runs on a blocking thread, because creating and closing a client blocks.
+/// Reads the topics' settings on a blocking thread, because creating and closing a client blocks.
 pub(super) async fn describe(
     mut config: ClientConfig,
     names: Vec<String>,
 ) -> Result<Topics, SourceError> {
-    // These clients are no members.
+    // These clients do not join the group.
     config.remove("group.id");
     let runtime = tokio::runtime::Handle::current();
     let describing = move || {
@@ -57,7 +55,7 @@ pub(super) async fn describe(
         .await
         .unwrap_or_else(|error| {
             Err(SourceError::with_source(
-                "the brokers were not asked",
+                "cannot read the topic settings from the brokers",
                 error,
             ))
         })
@@ -68,13 +66,13 @@ impl Topics {
         let topic = match response {
             Ok(topic) => topic,
             Err(RDKafkaErrorCode::UnknownTopicOrPartition | RDKafkaErrorCode::UnknownTopic) => {
-                // It may be made before the source is opened, which fails until then.
+                // The topic may be created later. Until then, opening the source fails.
                 return;
             }
             Err(code) => {
                 return self.warnings.push(format!(
-                    "the settings of the topic `{name}` cannot be read ({code}), so its `retention.ms` is not compared with \
-                     the retention"
+                    "the settings of the topic `{name}` cannot be read ({code}), so its `retention.ms` is not compared \
+                     with the inbox's retention"
                 ));
             }
         };
@@ -85,11 +83,11 @@ impl Topics {
         };
         if value("unclean.leader.election.enable") == Some("true") {
             self.warnings.push(format!(
-                "a fail-over can lose records of the topic `{name}` before they are processed: switch \
-                 `unclean.leader.election.enable` off"
+                "a failover can lose records of the topic `{name}` before they are processed: disable \
+                 `unclean.leader.election.enable`"
             ));
         }
-        // A compacted topic keeps the last record of each key for ever.
+        // A compacted topic keeps the last record of each key forever.
         let is_compacted = value("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
         let retention = if is_compacted {
             Some(Duration::MAX)

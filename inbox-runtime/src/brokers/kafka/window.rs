@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use inbox_core::Disposition;
 
-/// The most records from the first one that is not done. They take memory, and all come again after a crash.
+/// Limits the records from the first unfinished one on. They use memory, and are all redelivered after a crash.
 const MAX_RECORDS: i64 = 10_000;
 
-/// What is committed for a partition: the offset, and `started` in its metadata.
+/// A partition's committed state: the offset, and `started` in its metadata.
 ///
-/// A record is delivered only after a checkpoint has covered it. So after a crash the next owner knows which records
+/// A record is delivered only after a checkpoint covers it. After a crash, the next owner therefore knows which records
 /// may have caused it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Checkpoint {
@@ -24,7 +24,7 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     const STARTED: &str = "inbox: started below ";
 
-    /// `None` if another program committed the offset.
+    /// Returns `None` if another program committed the offset.
     pub(super) fn of(offset: i64, metadata: &str) -> Option<Self> {
         let started = metadata.strip_prefix(Self::STARTED)?.parse().ok()?;
         Some(Self { offset, started })
@@ -35,7 +35,7 @@ impl Checkpoint {
     }
 }
 
-/// What the partition's previous owner committed.
+/// The commit left by the partition's previous owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Inherited {
     Nothing,
@@ -44,7 +44,7 @@ pub(super) enum Inherited {
     Unknown,
 }
 
-/// One ownership of one partition. Each ownership gets a new window, so that stale acks cannot be committed.
+/// The offsets of one partition. Each assignment of it gets a new window, so that stale acks cannot be committed.
 #[derive(Debug)]
 pub(super) struct Window {
     pub(super) topic: Arc<str>,
@@ -59,7 +59,7 @@ pub(super) struct Window {
     next: Option<i64>,
     /// The lowest offset that the client can yield next.
     cursor: Option<i64>,
-    /// No record has come since the last seek.
+    /// No record has arrived since the last seek.
     is_seeking: bool,
     /// Everything below this offset is done.
     done: Option<i64>,
@@ -71,7 +71,7 @@ pub(super) struct Window {
     blocked: Option<i64>,
     in_flight: usize,
     is_nacked: bool,
-    /// It is being revoked: nothing of it is delivered any more.
+    /// The partition is being revoked, and delivers no more records.
     pub(super) is_revoked: bool,
 }
 
@@ -82,14 +82,14 @@ enum Status {
     Done,
 }
 
-/// What to do with a fetched record.
+/// The action to take for a fetched record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// To be delivered; `in_doubt`: it may have been in flight when an earlier assignment ended.
+    /// Deliver it. With `in_doubt`, it may have been in flight when an earlier assignment ended.
     New { in_doubt: bool },
-    /// To be delivered once more, because it was nacked.
+    /// Deliver it again, because it was nacked.
     Again,
-    /// In flight or done: not delivered again.
+    /// Skip it, because it is in flight or done.
     Known,
 }
 
@@ -130,12 +130,13 @@ impl Window {
         self.records.front().map(|(offset, _)| *offset)
     }
 
-    /// Whether the window has room for this record and a checkpoint covers it. If only that is missing, the next one will.
+    /// Returns `true` if the window has room for this record and a checkpoint covers it. If only the checkpoint is
+    /// missing, the next one will cover it.
     pub(super) fn may_start(&mut self, offset: i64) -> bool {
         self.first.get_or_insert(offset);
         if self.records.len() as i64 >= MAX_RECORDS.max(self.prefetch) && self.next <= Some(offset)
         {
-            // What the window waits for may be gone from the log.
+            // The record that the window is waiting for may have been removed from the log.
             self.read_to(offset);
             return false;
         }
@@ -197,7 +198,7 @@ impl Window {
         if cursor == offset {
             return;
         }
-        // Handed-back records in the gap were removed by retention or compaction, and will not come again.
+        // Nacked records in the gap were removed by retention or compaction, and will not be redelivered.
         for (missed, status) in &mut self.records {
             if (cursor..offset).contains(missed) && *status == Status::Nacked {
                 *status = Status::Done;
@@ -247,7 +248,7 @@ impl Window {
         }
     }
 
-    /// The next checkpoint, if one is due. A final one (`is_ending`) leaves in doubt only what is still in flight.
+    /// Returns the next checkpoint, if one is due. A final one (`is_ending`) marks only records in flight as started.
     pub(super) fn to_commit(&self, is_ending: bool) -> Option<Checkpoint> {
         let offset = self.done.or(self.first)?;
         if is_ending || self.is_revoked {
@@ -291,7 +292,7 @@ impl Window {
         self.committed = Some(checkpoint);
     }
 
-    /// Whether everything up to this record is committed, or cannot be because something before is not done.
+    /// Returns `true` if this record is committed, or cannot be yet because an earlier one is unfinished.
     pub(super) fn is_settled(&self, offset: i64) -> bool {
         self.committed
             .is_some_and(|committed| committed.offset > offset)

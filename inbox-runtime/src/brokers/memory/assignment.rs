@@ -20,7 +20,7 @@ pub(super) fn new(broker: MemoryBroker, queue: String, id: u32) -> Assignment {
     }
 }
 
-/// What both halves of an assignment share. Dropping it requeues whatever is unsettled.
+/// The state shared by both halves of an assignment. Dropping it requeues all unsettled deliveries.
 struct Session {
     broker: MemoryBroker,
     queue: String,
@@ -101,10 +101,10 @@ impl Settle for Session {
                 Effect::Done | Effect::AckLost | Effect::Dropped => Ok(()),
                 Effect::Gone => Err(SettleError::Gone),
                 Effect::AlreadySettled => Err(SettleError::Failed(
-                    "the delivery was settled before".into(),
+                    "the delivery was already settled".into(),
                 )),
                 Effect::UnknownToken => Err(SettleError::Failed(
-                    "the token is not of this assignment".into(),
+                    "the token does not belong to this assignment".into(),
                 )),
             });
             state.log.push(entry);

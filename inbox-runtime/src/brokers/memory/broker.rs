@@ -1,4 +1,4 @@
-//! The in-memory broker: publishing, injecting faults, and inspecting what happened.
+//! The in-memory broker: publishing, fault injection and inspection.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,21 +12,37 @@ use super::log::Settled;
 use super::queue::{LostAck, LostAckRule, Message, Queue, QueueState};
 use crate::brokers::common::{Unpublished, lock};
 
-/// A broker inside the process, with named queues.
+/// An in-process broker with named queues, for tests and examples.
 ///
-/// It promises what real brokers promise and no more: each message is delivered until one of its deliveries
-/// is acked. Deliveries that an assignment left unsettled come back, marked as redelivered, in front of the
-/// queue. Everything lives in memory and ends with the process.
+/// Like a real broker, it delivers each message until one of its deliveries is acked. When a source disconnects, its
+/// unacknowledged messages return to the front of the queue and are marked as redelivered. Messages are kept only in
+/// memory, and are lost when the process exits. Clones share the same queues.
 ///
-/// On request it does what real brokers do at bad moments: it loses acks ([`lose_ack`](Self::lose_ack)),
-/// delivers copies ([`publish_copies`](Self::publish_copies)) and repetitions
-/// ([`publish_repeated`](Self::publish_repeated)), changes the order ([`shuffle`](Self::shuffle)),
-/// breaks connections ([`disconnect`](Self::disconnect),
-/// [`crash`](Self::crash)), refuses them ([`fail_open`](Self::fail_open)), and drops what was delivered too
-/// often ([`limit_deliveries`](Self::limit_deliveries)). Every settle is written to a log
-/// ([`settled`](Self::settled)).
+/// The broker can also simulate faults:
 ///
-/// Clones are handles to the same broker.
+/// - lost acks, with [`lose_ack`](Self::lose_ack) and [`publish_repeated`](Self::publish_repeated);
+/// - duplicates, with [`publish_copies`](Self::publish_copies);
+/// - reordering, with [`shuffle`](Self::shuffle);
+/// - connection failures, with [`disconnect`](Self::disconnect), [`crash`](Self::crash) and
+///   [`fail_open`](Self::fail_open);
+/// - a delivery limit, with [`limit_deliveries`](Self::limit_deliveries).
+///
+/// It logs every ack and nack. Use [`settled`](Self::settled) to read the log.
+///
+/// # Examples
+///
+/// Use a queue as the source of an inbox:
+///
+/// ```
+/// # use inbox_runtime::{Envelope, Inbox, brokers::MemoryBroker};
+/// # fn example(pool: sqlx::PgPool) {
+/// let broker = MemoryBroker::new();
+/// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
+/// let builder = Inbox::builder(pool).source("orders", broker.queue("orders"));
+/// # }
+/// ```
+///
+/// Lose an ack, and receive the message again:
 ///
 /// ```
 /// use std::num::NonZeroUsize;
@@ -58,7 +74,7 @@ pub struct MemoryBroker {
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Signalled after every change.
+    /// Signaled after every change.
     changed: watch::Sender<()>,
 }
 
@@ -72,31 +88,66 @@ pub(super) struct State {
 }
 
 impl MemoryBroker {
-    /// An empty broker. Queues are created on first use.
+    /// Creates an empty broker. Queues are created on first use.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Puts a message into a queue.
+    /// Adds a message to the end of a queue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::Envelope;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
+    /// assert_eq!(broker.queue_state("orders").ready, 1);
+    /// ```
     pub fn publish(&self, queue: &str, envelope: Envelope) {
         self.put(queue, envelope, 1, 0);
     }
 
-    /// Puts `copies` copies of one message into a queue, one behind the other, as a producer does that repeats
-    /// its send: none is marked as redelivered, and with enough prefetch they are in flight at the same time.
+    /// Adds `copies` consecutive copies of a message to a queue, like a producer that retries.
+    ///
+    /// No copy is marked as redelivered. With enough prefetch, the copies are in flight at the same time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::Envelope;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.publish_copies("orders", Envelope::new("{}").id("order-1"), 3);
+    /// assert_eq!(broker.queue_state("orders").ready, 3);
+    /// ```
     pub fn publish_copies(&self, queue: &str, envelope: Envelope, copies: u32) {
         self.put(queue, envelope, copies, 0);
     }
 
-    /// Puts a message into a queue that is delivered until it was acked `times` times: a broker that forgets
-    /// acks.
+    /// Adds a message that is redelivered until it has been acked `times` times, as if the earlier acks were lost.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::Envelope;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.publish_repeated("orders", Envelope::new("{}").id("order-1"), 3);
+    /// ```
     pub fn publish_repeated(&self, queue: &str, envelope: Envelope, times: u32) {
         self.put(queue, envelope, 1, times.saturating_sub(1));
     }
 
-    /// Loses the ack of one delivery: of the message with this [`Envelope::id`], and of its `delivery`th
-    /// delivery (from 1).
+    /// Loses the ack for one delivery of the message whose [`Envelope::id`] is `message_id`.
+    ///
+    /// `delivery` selects which delivery of the message is affected, counting from 1.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::LostAck;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.lose_ack("orders", "order-1", 1, LostAck::Silent);
+    /// ```
     pub fn lose_ack(&self, queue: &str, message_id: &str, delivery: u32, how: LostAck) {
         self.change(queue, |queue| {
             queue.lost_acks.push(LostAckRule {
@@ -106,7 +157,15 @@ impl MemoryBroker {
         });
     }
 
-    /// Loses the next `count` acks of a queue, whichever they are.
+    /// Loses the next `count` acks on a queue, regardless of the message.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::LostAck;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.lose_next_acks("orders", 2, LostAck::Disconnect);
+    /// ```
     pub fn lose_next_acks(&self, queue: &str, count: usize, how: LostAck) {
         self.change(queue, |queue| {
             queue
@@ -115,20 +174,22 @@ impl MemoryBroker {
         });
     }
 
-    /// Shuffles the messages that can be delivered now; the same seed gives the same order.
+    /// Shuffles the messages that are ready for delivery. The same seed produces the same order.
     pub fn shuffle(&self, queue: &str, seed: u64) {
         self.change(queue, |queue| {
             fastrand::Rng::with_seed(seed).shuffle(queue.ready.make_contiguous());
         });
     }
 
-    /// Breaks the connection of every open assignment of a queue: its next delivery is an error, its tokens
-    /// are revoked, and what it had not settled comes again.
+    /// Disconnects every source that is consuming a queue.
+    ///
+    /// Each source gets an error instead of its next delivery. Its unacknowledged deliveries are revoked, and their
+    /// messages are redelivered.
     pub fn disconnect(&self, queue: &str) {
         self.change(queue, |queue| queue.disconnect_all("the connection broke"));
     }
 
-    /// Breaks every connection, like a crash that loses no message.
+    /// Disconnects the sources of all queues, like a broker crash that loses no messages.
     pub fn crash(&self) {
         let mut state = self.lock();
         for queue in state.queues.values_mut() {
@@ -138,18 +199,20 @@ impl MemoryBroker {
         self.notify();
     }
 
-    /// Lets the next `times` attempts to open a queue fail.
+    /// Makes the next `times` attempts to open a queue fail.
     pub fn fail_open(&self, queue: &str, times: u32) {
         self.change(queue, |queue| queue.failing_opens = times);
     }
 
-    /// Drops a message when it comes back after more than `limit` redeliveries, as a quorum queue of RabbitMQ
-    /// with a delivery limit and without a dead letter exchange does. See [`dropped`](Self::dropped).
+    /// Makes a queue drop a message instead of redelivering it more than `limit` times.
+    ///
+    /// This imitates a RabbitMQ quorum queue with a delivery limit and no dead letter exchange. By default, there is no
+    /// limit. See also [`dropped`](Self::dropped).
     pub fn limit_deliveries(&self, queue: &str, limit: u32) {
         self.change(queue, |queue| queue.delivery_limit = Some(limit));
     }
 
-    /// The messages that a queue dropped because of its limit.
+    /// Returns the messages that a queue dropped because of its [delivery limit](Self::limit_deliveries).
     #[must_use]
     pub fn dropped(&self, queue: &str) -> Vec<Envelope> {
         self.lock()
@@ -159,7 +222,7 @@ impl MemoryBroker {
             .unwrap_or_default()
     }
 
-    /// What a queue holds now.
+    /// Returns a queue's current message counts.
     #[must_use]
     pub fn queue_state(&self, queue: &str) -> QueueState {
         let mut state = self.lock();
@@ -170,24 +233,31 @@ impl MemoryBroker {
             .unwrap_or_default()
     }
 
-    /// Every settle so far, in order.
+    /// Returns the log of all acks and nacks, oldest first.
     #[must_use]
     pub fn settled(&self) -> Vec<Settled> {
         self.lock().log.clone()
     }
 
-    /// Empties the log of settles, which otherwise grows for as long as the broker lives. The numbering goes
-    /// on.
+    /// Clears the log of acks and nacks, which otherwise grows without limit. Sequence numbers are not reset.
     pub fn clear_log(&self) {
         self.lock().log.clear();
     }
 
-    /// Waits until the broker has answered `count` settles in all.
+    /// Waits until the broker has received a total of `count` acks and nacks.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
     pub async fn until_settled(&self, count: u64) {
         self.until(|state| state.settles >= count).await;
     }
 
-    /// Waits until no queue holds anything: no message ready, delayed or unsettled.
+    /// Waits until no queue has a ready, delayed or unacknowledged message.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
     pub async fn until_idle(&self) {
         self.until(|state| state.queues.values().all(Queue::is_idle))
             .await;
@@ -248,7 +318,7 @@ impl fmt::Debug for MemoryBroker {
     }
 }
 
-/// Publishes to the queue that `destination` names.
+/// Publishes to the queue named `destination`.
 #[async_trait]
 impl Publisher for MemoryBroker {
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {

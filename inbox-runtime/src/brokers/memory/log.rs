@@ -1,43 +1,43 @@
-//! The entries of the in-memory broker's log of settles.
+//! The in-memory broker's log of acks and nacks.
 
 use inbox_core::Disposition;
 
-/// One settle, as the log of a [`MemoryBroker`](crate::brokers::MemoryBroker) keeps it.
+/// An ack or nack in the log of a [`MemoryBroker`](crate::brokers::MemoryBroker).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Settled {
-    /// Its place among all settles of the broker, from 1.
+    /// The position of this entry in the broker's log, counting from 1.
     pub sequence: u64,
-    /// When the broker received it.
+    /// The time at which the broker received the ack or nack.
     pub at: std::time::Instant,
-    /// The queue.
+    /// The name of the queue.
     pub queue: String,
-    /// [`Envelope::id`](inbox_core::Envelope::id) of the message; `None` also where the delivery is no longer known.
+    /// The message's [`Envelope::id`](inbox_core::Envelope::id), or `None` if it has no id or the delivery is unknown.
     pub message_id: Option<String>,
-    /// Which published copy, numbered over the whole broker from 1; 0 where it is no longer known.
+    /// The number of the published copy, counting from 1 across all queues, or 0 if the delivery is unknown.
     pub copy: u64,
-    /// Which delivery of this copy, from 1; 0 where it is no longer known.
+    /// The number of this copy's delivery, counting from 1, or 0 if the delivery is unknown.
     pub delivery: u32,
     /// The requested disposition.
     pub disposition: Disposition,
-    /// Its result.
+    /// The result of the request.
     pub effect: Effect,
 }
 
-/// The result of a settle.
+/// The result of an ack or nack on a [`MemoryBroker`](crate::brokers::MemoryBroker).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Effect {
     /// The disposition was applied.
     Done,
-    /// The ack was lost as requested; the message comes again.
+    /// The ack was lost because of an injected fault, and the message is redelivered.
     AckLost,
-    /// The delivery had been taken away before: the assignment was lost or the time was over.
+    /// The delivery was revoked, because the source was disconnected or the settle window expired.
     Gone,
-    /// The nack used up the limit of deliveries; the message was dropped.
+    /// The nack exceeded the delivery limit, and the message was dropped.
     Dropped,
-    /// The delivery was settled before: a bug in the caller.
+    /// The delivery was already settled. This is a bug in the caller.
     AlreadySettled,
-    /// This assignment never issued the token: a bug in the caller.
+    /// This assignment never issued the token. This is a bug in the caller.
     UnknownToken,
 }

@@ -1,4 +1,4 @@
-//! A broker inside the process that delivers at least once and misbehaves on request.
+//! An in-process broker with at-least-once delivery and fault injection.
 
 mod assignment;
 mod broker;

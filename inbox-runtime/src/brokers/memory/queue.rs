@@ -1,4 +1,4 @@
-//! One in-memory queue: its messages, its subscriptions, and what a settle does to them.
+//! One in-memory queue, with its messages and subscriptions.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::num::NonZeroUsize;
@@ -11,7 +11,7 @@ use super::log::{Effect, Settled};
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) ready: VecDeque<Message>,
-    /// Handed back with a delay, in the order of their due times.
+    /// Messages that were nacked with a delay, sorted by due time.
     delayed: Vec<(Instant, Message)>,
     subscriptions: BTreeMap<u32, Subscription>,
     pub(super) lost_acks: Vec<LostAckRule>,
@@ -27,7 +27,7 @@ pub(super) struct Message {
     pub(super) copy: u64,
     pub(super) envelope: Envelope,
     pub(super) deliveries: u32,
-    /// How many acks of it are still to be forgotten.
+    /// How many more of its acks will be lost.
     pub(super) repeats: u32,
 }
 
@@ -38,7 +38,7 @@ struct Subscription {
     status: Status,
     issued: u32,
     outstanding: BTreeMap<u32, Outstanding>,
-    /// Tokens whose delivery was taken away before they were used.
+    /// Tokens that were revoked before they were settled.
     revoked: HashSet<u32>,
 }
 
@@ -55,43 +55,43 @@ struct Outstanding {
 }
 
 pub(super) struct LostAckRule {
-    /// `None`: whichever ack comes first.
+    /// The message id and delivery number, or `None` to match the next ack.
     pub(super) of: Option<(String, u32)>,
     pub(super) how: LostAck,
 }
 
-/// How an ack gets lost on its way to the broker.
+/// The way in which a [`MemoryBroker`](crate::brokers::MemoryBroker) loses an ack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LostAck {
-    /// The settle succeeds, but the message is redelivered.
+    /// The ack appears to succeed, but the message is redelivered.
     Silent,
-    /// The settle is answered `SettleError::Gone`, and the message comes again.
+    /// The ack fails with `SettleError::Gone`, and the message is redelivered.
     Gone,
-    /// The connection breaks: the settle is answered `SettleError::Gone`, the assignment is lost, and
-    /// everything that it had not settled comes again.
+    /// The ack fails with `SettleError::Gone`, and the source is disconnected. All its unacknowledged messages are
+    /// redelivered.
     Disconnect,
 }
 
-/// What a queue of a [`MemoryBroker`](crate::brokers::MemoryBroker) holds.
+/// The message counts of a queue in a [`MemoryBroker`](crate::brokers::MemoryBroker).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueState {
-    /// Messages that can be delivered now.
+    /// The number of messages that are ready for delivery.
     pub ready: usize,
-    /// Messages that wait for their delay to end.
+    /// The number of messages that are waiting for a delay to end.
     pub delayed: usize,
-    /// Deliveries that are not settled.
+    /// The number of unacknowledged deliveries.
     pub outstanding: usize,
-    /// The most deliveries that one assignment ever had unsettled at a time; never above its prefetch.
+    /// The highest number of unacknowledged deliveries that one source has had. It never exceeds the prefetch.
     pub max_outstanding: usize,
-    /// How many assignments were opened.
+    /// The number of times that a source has opened the queue.
     pub opened: u64,
 }
 
 pub(super) enum Next {
     Delivery(Box<Delivery>),
-    /// Nothing to deliver before something changes, or before this instant.
+    /// Nothing can be delivered until the queue changes or this instant is reached.
     Nothing(Option<Instant>),
     End,
     Lost(&'static str),
@@ -187,7 +187,7 @@ impl Queue {
         expiring.chain(delayed).min()
     }
 
-    /// Puts messages back in front, in order. Returns whether the delivery limit dropped any.
+    /// Returns messages to the front, in order. Returns `true` if the delivery limit dropped any.
     fn requeue(&mut self, messages: Vec<Message>) -> bool {
         let mut dropped = false;
         for message in messages.into_iter().rev() {
@@ -211,7 +211,7 @@ impl Queue {
 
     pub(super) fn disconnect_all(&mut self, why: &'static str) {
         let ids: Vec<u32> = self.subscriptions.keys().copied().collect();
-        // From the youngest, so that what the oldest holds comes back in front.
+        // Newest first, so that the oldest subscription's messages end up in front.
         for id in ids.into_iter().rev() {
             self.disconnect(id, why);
         }
@@ -276,7 +276,7 @@ impl Queue {
         Next::Nothing(self.next_due())
     }
 
-    /// The rule that loses this ack, if there is one; it is used up.
+    /// Removes and returns the rule that loses this ack, if there is one.
     fn lost_ack(&mut self, message: &Message) -> Option<LostAck> {
         let index = self.lost_acks.iter().position(|rule| match &rule.of {
             None => true,
@@ -300,7 +300,7 @@ impl Queue {
             entry.effect = Effect::Gone;
             return;
         };
-        // Half of the number is the assignment's, so a token cannot settle anything of another one.
+        // The upper half identifies the assignment, so a token cannot settle another one's delivery.
         let delivery = number as u32;
         if number != token_number(id, delivery) || delivery == 0 || delivery > subscription.issued {
             entry.effect = Effect::UnknownToken;
@@ -339,7 +339,7 @@ impl Queue {
                     Effect::Gone
                 }
                 Some(LostAck::Disconnect) => {
-                    // It goes back together with the others, so that they keep their order.
+                    // Requeue it together with the others, to preserve their order.
                     if let Some(subscription) = self.subscriptions.get_mut(&id) {
                         subscription
                             .outstanding

@@ -13,7 +13,7 @@ use crate::brokers::common::id_options;
 /// The default, as in SQS.
 const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// A queue of a [`MemoryBroker`] as a source of messages.
+/// A source that consumes a queue of a [`MemoryBroker`], created by [`MemoryBroker::queue`].
 #[derive(Debug, Clone)]
 pub struct MemorySource {
     broker: MemoryBroker,
@@ -24,8 +24,16 @@ pub struct MemorySource {
 }
 
 impl MemoryBroker {
-    /// A source that consumes a queue. Any number of sources may consume the same one; each message goes to
-    /// one of them.
+    /// Creates a source that consumes `queue`.
+    ///
+    /// Several sources can consume the same queue. Each message is delivered to one of them.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// let source = broker.queue("orders");
+    /// ```
     #[must_use]
     pub fn queue(&self, queue: &str) -> MemorySource {
         MemorySource {
@@ -42,21 +50,42 @@ impl MemoryBroker {
 }
 
 impl MemorySource {
-    /// Imitates a broker with these capabilities. The default: delays up to twelve hours, nacks that are not
-    /// counted, no settle window.
+    /// Makes the source imitate a broker with these capabilities.
     ///
-    /// Without [`max_delay`](Capabilities::max_delay) every delay is ignored; with
-    /// [`settle_window`](Capabilities::settle_window) a delivery that is not settled in time is taken away and
-    /// delivered again. With a [`lease`](Capabilities::lease) what an assignment leaves behind comes again only when
-    /// that is over. A [`redelivery_window`](Capabilities::redelivery_window) is what the inbox has to remember;
-    /// this broker repeats nothing by it.
+    /// By default, the source supports delays of up to 12 hours, orders messages by key, does not count nacks, and has
+    /// no settle window.
+    ///
+    /// - Without a [`max_delay`](Capabilities::max_delay), the delay of a nack is ignored.
+    /// - With a [`settle_window`](Capabilities::settle_window), a delivery that is not settled in time is revoked and
+    ///   redelivered.
+    /// - With a [`lease`](Capabilities::lease), the unacknowledged messages of a disconnected source are redelivered
+    ///   only after the lease expires.
+    /// - A [`redelivery_window`](Capabilities::redelivery_window) only affects the inbox's retention check. It causes
+    ///   no redeliveries.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::adapter::Capabilities;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// let capabilities = Capabilities::new().settle_window(Duration::from_secs(60));
+    /// let source = broker.queue("orders").with_capabilities(capabilities);
+    /// ```
     #[must_use]
     pub fn with_capabilities(mut self, capabilities: Capabilities) -> Self {
         self.capabilities = capabilities;
         self
     }
 
-    /// Behaves like a broker that does not say how often it delivered a message.
+    /// Makes the source imitate a broker that does not report delivery counts.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// let source = broker.queue("orders").without_delivery_count();
+    /// ```
     #[must_use]
     pub const fn without_delivery_count(mut self) -> Self {
         self.counts_deliveries = false;
@@ -88,7 +117,7 @@ impl Source for MemorySource {
         let mut problems = Vec::new();
         if self.queue.is_empty() {
             problems.push(
-                "the queue of a memory source has no name: name it in `MemoryBroker::queue`"
+                "the queue of a memory source has no name: pass one to `MemoryBroker::queue`"
                     .to_owned(),
             );
         }
@@ -98,7 +127,8 @@ impl Source for MemorySource {
             .is_some_and(|window| window.is_zero())
         {
             problems.push(format!(
-                "the memory queue `{}` takes every delivery away at once: its settle window is zero",
+                "the settle window of the memory queue `{}` is zero, so every delivery would be revoked immediately: \
+                 set a longer one",
                 self.queue
             ));
         }
@@ -111,7 +141,7 @@ impl Source for MemorySource {
         if queue.failing_opens > 0 {
             queue.failing_opens -= 1;
             return Err(SourceError::new(format!(
-                "the memory broker refuses to open the queue `{}`, as it was told to",
+                "cannot open the memory queue `{}`: the failure was injected with `fail_open`",
                 self.queue
             )));
         }

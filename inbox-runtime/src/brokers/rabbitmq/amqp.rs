@@ -19,11 +19,11 @@ pub(super) fn is_soft(error: &lapin::Error, kind: &AMQPSoftError) -> bool {
         if matches!(error.kind(), AMQPErrorKind::Soft(found) if found == kind))
 }
 
-/// A name for the wire; the client's own conversion panics on a long one.
+/// Converts a name to a short string. The client's own conversion panics if the name is too long.
 pub(super) fn short(name: &str) -> Result<ShortString, String> {
     ShortString::try_new(name).map_err(|_| {
         format!(
-            "`{name}` has {} bytes, and AMQP names have at most 255",
+            "`{name}` has {} bytes, but AMQP allows at most 255",
             name.len()
         )
     })

@@ -20,16 +20,16 @@ use super::renewal::{self, Renewal};
 use super::unsettled::{Frame, Planned, Unsettled};
 use crate::brokers::common::{lock, next_token};
 
-/// Back to the queue. Without `requeue` RabbitMQ drops the message where no dead letter exchange is set, and
-/// over AMQP nobody can ask whether one is.
+/// Always requeue. Otherwise RabbitMQ drops the message if the queue has no dead letter exchange, and AMQP offers no
+/// reliable way to check for one.
 const REQUEUE: BasicNackOptions = BasicNackOptions {
     multiple: false,
     requeue: true,
 };
 
-/// What both halves of an assignment share.
+/// The state shared by both halves of an assignment.
 ///
-/// Dropping it closes channel and connection, and the server requeues all that is unsettled or still buffered.
+/// Dropping it closes the channel and connection, and the server requeues all unsettled and buffered deliveries.
 struct Session {
     queue: String,
     unsettled: Mutex<Unsettled>,
@@ -72,10 +72,10 @@ impl Settle for Session {
         &self,
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
-        // Planned and queued under one lock: if frames of two calls were reordered, a multiple ack could settle a
-        // delivery in flight, or name a settled tag.
+        // Frames are planned and queued under one lock. If the frames of two calls were reordered, a multiple ack could
+        // settle a delivery in flight, or refer to a settled tag.
         let mut queued = poll_fn(|cx| Poll::Ready(self.enqueue(&dispositions, cx))).await;
-        // A void token gets no frame: an unknown tag would close the channel.
+        // A revoked token gets no frame: an unknown tag would close the channel.
         let mut results: Vec<_> = dispositions
             .iter()
             .map(|_| Err(SettleError::Gone))
@@ -103,8 +103,8 @@ impl Settle for Session {
 }
 
 impl Session {
-    /// The client queues a frame in the first poll of its future, in the order of these polls. (Its `Acker` does not:
-    /// that spawns a task for each.)
+    /// The client queues a frame when its future is first polled, which preserves the order. Its `Acker` does not,
+    /// because it spawns a task per frame.
     fn enqueue<'a>(
         &'a self,
         dispositions: &[(SettleToken, Disposition)],
@@ -134,7 +134,7 @@ impl Session {
         }
     }
 
-    /// `Err(None)`: the channel ended before.
+    /// Returns `Err(None)` if the channel was already closed.
     async fn outcome(&self, sent: lapin::Result<()>) -> Result<(), Option<lapin::Error>> {
         match sent {
             Ok(()) => Ok(()),
@@ -152,15 +152,15 @@ impl Session {
 
 type Sending<'a> = Pin<Box<dyn Future<Output = lapin::Result<()>> + Send + 'a>>;
 
-/// A frame that the client has taken.
+/// A frame that the client has queued.
 type Queued<'a> = MaybeDone<Sending<'a>>;
 
 struct RabbitMqDeliveries {
     consumer: Consumer,
     session: Arc<Session>,
-    /// If so, a missing `x-delivery-count` means zero.
+    /// If `true`, a missing `x-delivery-count` means zero.
     counts_deliveries: bool,
-    /// Ends before the next delivery is taken, whose multiple ack would cover this one too.
+    /// Must finish before the next delivery is taken, whose multiple ack would also cover this one.
     renewing: Option<BoxFuture<'static, Option<lapin::message::Delivery>>>,
     end: Option<End>,
 }
@@ -178,13 +178,13 @@ impl Deliveries for RabbitMqDeliveries {
             Some(End::Stopped) => return Ok(None),
             Some(End::Lost(why)) => return Err(SourceError::new(why.as_str())),
         }
-        // Cancel-safe: a delivery that is taken is returned at once, or kept in `renewing`.
+        // Cancel safe: a received delivery is either returned immediately or kept in `renewing`.
         let why = loop {
             if let Some(delivery) = self.finish_renewal().await {
                 return Ok(Some(self.take(delivery)));
             }
             match self.consumer.next().await {
-                // Buffered before its channel ended: the server has taken it back already.
+                // Buffered before the channel closed, so the server has already requeued it.
                 Some(Ok(delivery)) if delivery.acker.poisoned() => {}
                 Some(Ok(mut delivery)) => {
                     renewal::restore(&mut delivery);
@@ -198,7 +198,7 @@ impl Deliveries for RabbitMqDeliveries {
                 }
                 Some(Err(error)) => break reason(&error),
                 None => {
-                    break "the server cancelled the consumer; was the queue deleted, or moved to another node?"
+                    break "the server canceled the consumer; was the queue deleted or moved to another node?"
                         .to_owned();
                 }
             }
@@ -208,7 +208,7 @@ impl Deliveries for RabbitMqDeliveries {
         Err(SourceError::new(why))
     }
 
-    /// Cancels the consumer and requeues what is buffered.
+    /// Cancels the consumer and requeues the buffered deliveries.
     async fn stop(&mut self) {
         if self.end.is_some() {
             return;
@@ -221,17 +221,17 @@ impl Deliveries for RabbitMqDeliveries {
             .basic_cancel(tag, BasicCancelOptions::default())
             .await;
         if let Err(error) = cancelled {
-            // The channel is gone, and with it everything that it had delivered.
-            tracing::debug!(queue = %self.session.queue, %error, "the consumer cannot be cancelled");
+            // The channel is closed, so the server has requeued its deliveries.
+            tracing::debug!(queue = %self.session.queue, %error, "cannot cancel the consumer");
             return;
         }
-        // Now, so that other consumers need not wait for our last handler.
+        // Requeue now, so that other consumers need not wait for our last handler.
         while let Some(Ok(delivery)) = self.consumer.next().await {
             if let Err(error) = delivery.acker.nack(REQUEUE).await {
-                tracing::debug!(queue = %self.session.queue, %error, "a buffered delivery goes back with its channel");
+                tracing::debug!(queue = %self.session.queue, %error, "cannot requeue a buffered delivery");
             }
         }
-        // One that is not renewed goes back with the channel.
+        // If the renewal fails, closing the channel requeues the delivery.
         self.finish_renewal().await;
     }
 }

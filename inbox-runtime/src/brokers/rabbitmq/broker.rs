@@ -12,17 +12,18 @@ use super::amqp::{is_soft, reason};
 use super::wire;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
 
-/// How long a connection may take to be ready, unless the URL says otherwise (`connection_timeout`, in
-/// milliseconds).
+/// Applies unless the URL sets `connection_timeout`, in milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A RabbitMQ server (or cluster) and how to connect to it; makes sources and publishers.
+/// The connection settings for a RabbitMQ server or cluster, used to create sources and publishers.
 ///
-/// Each open source has a connection of its own, and so has each publisher.
+/// Each open source and each publisher has its own connection.
 ///
-/// RabbitMQ has no redelivery window of its own: a message that is acked is gone. What can bring it back (a queue of
-/// dead letters that is moved back, a producer that repeats itself) is known to you alone: state it in
-/// [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window).
+/// RabbitMQ deletes a message when it is acked, so it has no redelivery window of its own. A duplicate can still arrive
+/// later, for example when a producer retries or an operator moves messages back from a dead letter queue. Declare how
+/// late that can happen with [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window).
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_runtime::brokers::{QueueKind, RabbitMq};
@@ -39,15 +40,29 @@ pub struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// The server at `amqp://user:password@host:port/vhost`.
+    /// Creates the settings for the server at `url`, which has the form `amqp://user:password@host:port/vhost`.
     ///
-    /// Without a path the virtual host is `/`, which a path writes as `/%2f`. Nothing is parsed or connected
-    /// here: a wrong URL is among the [`problems`](inbox_core::Source::problems) of the source.
+    /// If the URL has no path, the virtual host is `/`. To select that one explicitly, write `/%2f`.
+    ///
+    /// This does not parse the URL or connect. If a source has an invalid URL,
+    /// [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
     pub fn new(url: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(url.into()))
     }
 
-    /// Asks `provider` for address and credentials before each connection; see [`Endpoint`].
+    /// Creates the settings for a server whose address and credentials come from `provider`.
+    ///
+    /// The provider is called before each new connection. See [`Endpoint`] for how its errors are handled.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, RabbitMq};
+    /// let broker = RabbitMq::from_provider(|| async {
+    ///     let password = std::fs::read_to_string("/run/secrets/rabbitmq")?;
+    ///     Ok(Endpoint::new("amqp://rabbit.internal").user("billing", password.trim()))
+    /// });
+    /// ```
     pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
@@ -63,15 +78,32 @@ impl RabbitMq {
         }
     }
 
-    /// The heartbeat interval, in whole seconds; a dead server is detected after about two. The shorter of this and the
-    /// server's (60 seconds by default) applies.
+    /// Sets the heartbeat interval, which must be a whole number of seconds from 1 to 65535.
+    ///
+    /// A dead server is detected after about two intervals. The connection uses the shorter of this value and the
+    /// server's, which defaults to 60 seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_runtime::brokers::RabbitMq;
+    /// let broker = RabbitMq::new("amqp://localhost").heartbeat(Duration::from_secs(10));
+    /// ```
     #[must_use]
     pub const fn heartbeat(mut self, interval: Duration) -> Self {
         self.heartbeat = Some(interval);
         self
     }
 
-    /// The name under which the server lists the connections, in its management pages and logs.
+    /// Sets the connection name that appears in the server's management UI and logs. By default, there is none.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::RabbitMq;
+    /// let broker = RabbitMq::new("amqp://localhost").connection_name("billing");
+    /// ```
     #[must_use]
     pub fn connection_name(mut self, name: impl Into<String>) -> Self {
         self.connection_name = Some(name.into());
@@ -85,8 +117,8 @@ impl RabbitMq {
             let whole = interval.subsec_nanos() == 0;
             if !whole || !(1..=u64::from(u16::MAX)).contains(&interval.as_secs()) {
                 problems.push(format!(
-                    "the RabbitMQ heartbeat {interval:?} is not between 1 and 65535 whole seconds: change it in \
-                     `heartbeat`, or leave it to the server"
+                    "the RabbitMQ heartbeat {interval:?} is not a whole number of seconds from 1 to 65535: change it \
+                     in `heartbeat`, or remove it to use the server's value"
                 ));
             }
         }
@@ -95,7 +127,7 @@ impl RabbitMq {
 
     fn address(&self, url: &str) -> Result<AMQPUri, String> {
         let wrong =
-            |why: &str, remedy: &str| format!("the RabbitMQ url {} {why}: {remedy}", redacted(url));
+            |why: &str, remedy: &str| format!("the RabbitMQ URL {} {why}: {remedy}", redacted(url));
         const FORM: &str = "write it as `amqp://user:password@host:port/vhost`";
         let mut address: AMQPUri = url.parse().map_err(|problem: String| {
             // This error contains the whole URL, with the password.
@@ -105,23 +137,23 @@ impl RabbitMq {
                 wrong(&format!("cannot be parsed ({problem})"), FORM)
             }
         })?;
-        // The parser takes a host that it does not understand for `localhost`.
+        // The parser silently replaces a host that it cannot parse with `localhost`.
         let host = url.split("://").nth(1).unwrap_or_default();
         let host = host.split(['/', '?', '#']).next().unwrap_or_default();
         let host = host.rsplit('@').next().unwrap_or_default();
         if host.starts_with('[') {
             return Err(wrong(
-                "has an IPv6 address as its host, which the AMQP client does not understand",
+                "has an IPv6 address as its host, which the AMQP client does not support",
                 "use a host name",
             ));
         }
         if host.is_empty() || host.starts_with(':') || address.authority.host.is_empty() {
-            return Err(wrong("names no host", FORM));
+            return Err(wrong("has no host", FORM));
         }
         if address.vhost.is_empty() {
             return Err(wrong(
-                "ends in `/`, which names a virtual host with an empty name",
-                "leave the `/` off or write `/%2f` for the default virtual host, `/name` for another one",
+                "ends in `/`, which selects a virtual host with an empty name",
+                "remove the `/` or write `/%2f` for the default virtual host, or write `/name` for another one",
             ));
         }
         if let Some(interval) = self.heartbeat {
@@ -155,14 +187,14 @@ impl RabbitMq {
         let connecting = Connection::connector(
             address,
             wire::runtime(),
-            // The client itself would wait for a silent host as long as the operating system does.
+            // Without a timeout, the client waits for an unresponsive host as long as the operating system does.
             async move |address, _| {
                 let tls = OwnedTLSConfig::default();
                 let runtime = async_rs::Runtime::tokio_current();
                 let stream = address.connect_with_config_async(tls.as_ref(), &runtime);
                 match tokio::time::timeout(limit, stream).await {
-                    // Built without TLS, the client takes `amqps` for `amqp` and would send the password in the
-                    // clear.
+                    // If built without TLS, the client treats `amqps` as `amqp` and would send the password
+                    // unencrypted.
                     Ok(Ok(AsyncTcpStream::Plain(_))) if encrypted => {
                         Err(std::io::Error::other("the AMQP client is built without TLS").into())
                     }
@@ -177,33 +209,35 @@ impl RabbitMq {
             Ok(Ok(connection)) => Ok(connection),
             Ok(Err(error)) => Err(SourceError::new(connect_error(&shown, &error, encrypted))),
             Err(_) => Err(SourceError::new(format!(
-                "RabbitMQ at {shown} did not answer within {limit:?}: are host and port of the url those of a \
-                 RabbitMQ server?"
+                "RabbitMQ at {shown} did not respond within {limit:?}: check the host and port in the URL"
             ))),
         }
     }
 }
 
-/// Explains a failed connect, with a remedy.
+/// Explains a connection failure, with a remedy.
 fn connect_error(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
     let why = reason(error);
     let remedy = match error.kind() {
         _ if is_soft(error, &AMQPSoftError::ACCESSREFUSED) => {
-            "check user and password in the url given to `RabbitMq::new` or by the provider"
+            "check the user and password passed to `RabbitMq::new` or returned by the provider"
         }
         ErrorKind::ProtocolError(error)
             if *error.kind() == AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) =>
         {
-            "check the virtual host in the url given to `RabbitMq::new` or by the provider, and the user's permissions for it"
+            "check the virtual host passed to `RabbitMq::new` or returned by the provider, and the user's permissions \
+             for it"
         }
         _ if encrypted => {
-            "check that the server speaks TLS on this port, and that a TLS feature of this crate is switched on"
+            "check that the server accepts TLS on this port, and that your application enables a TLS feature of \
+             `lapin`"
         }
         _ => {
-            "check that the server runs, and host and port in the url given to `RabbitMq::new` or by the provider"
+            "check that the server is running, and the host and port passed to `RabbitMq::new` or returned by the \
+             provider"
         }
     };
-    format!("RabbitMQ at {shown} cannot be connected to ({why}): {remedy}")
+    format!("cannot connect to RabbitMQ at {shown} ({why}): {remedy}")
 }
 
 #[cfg(test)]

@@ -9,31 +9,36 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::amqp::{is_soft, reason, short};
 
-/// The kind of a queue that a source declares.
+/// The type of a queue that a source declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueKind {
-    /// Replicated and always durable; counts the deliveries of each message.
+    /// A replicated, durable queue that counts the deliveries of each message.
     Quorum,
-    /// On one node; does not count.
+    /// A queue on a single node that does not count deliveries.
     Classic,
 }
 
-/// How an exchange chooses the queues that get a message.
+/// The type of an exchange, which determines how it routes messages to queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExchangeKind {
-    /// By patterns of the routing key, in which `*` is one word and `#` any number: `order.*`.
+    /// Matches routing keys against patterns such as `order.*`, where `*` is one word and `#` is zero or more.
     Topic,
-    /// By the whole routing key.
+    /// Matches the routing key exactly.
     Direct,
-    /// All that are bound.
+    /// Routes every message to all bound queues.
     Fanout,
 }
 
-/// A queue as a source declares it: made if it is missing, checked if it is there.
+/// A queue that a source declares, with its exchanges and bindings.
 ///
-/// For one event that goes to many services, each declares the same exchange and a queue of its own:
+/// The source creates the queue if it is missing. If the queue exists with different settings, the source fails to
+/// open. Pass the declaration to [`RabbitMqSource::declare`](crate::brokers::RabbitMqSource::declare).
+///
+/// # Examples
+///
+/// To deliver an event to several services, let each of them declare the same exchange and its own queue:
 ///
 /// ```
 /// use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind, RabbitMq};
@@ -53,15 +58,15 @@ pub struct Declaration {
     bindings: Vec<(String, String)>,
 }
 
-/// The value of a queue's argument.
+/// The value of a queue argument. See [`Declaration::argument`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Argument {
-    /// A number, such as a limit or milliseconds.
+    /// An integer, such as a limit or a time in milliseconds.
     Number(i64),
-    /// A text, such as the name of an exchange.
+    /// A string, such as the name of an exchange.
     Text(String),
-    /// A switch.
+    /// A boolean.
     Bool(bool),
 }
 
@@ -111,13 +116,13 @@ pub(super) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 pub(super) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 
-/// A delivery limit that is never reached. Not -1, which RabbitMQ 3 takes for 0.
+/// A delivery limit that is never reached. RabbitMQ 3 would treat -1 as 0.
 pub(super) const UNLIMITED: i64 = i32::MAX as i64;
 
 pub(super) type Arguments = BTreeMap<String, Argument>;
 
 impl Declaration {
-    /// A durable queue of this kind.
+    /// Creates a declaration for a durable queue of the given type.
     #[must_use]
     pub const fn new(kind: QueueKind) -> Self {
         Self {
@@ -129,52 +134,108 @@ impl Declaration {
         }
     }
 
-    /// Whether the queue outlives a restart of the server. It does by default; only a classic queue can be
-    /// without.
+    /// Sets whether the queue survives a server restart. Defaults to `true`.
+    ///
+    /// Only classic queues can be non-durable.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Classic).durable(false);
+    /// ```
     #[must_use]
     pub const fn durable(mut self, durable: bool) -> Self {
         self.durable = durable;
         self
     }
 
-    /// How often a quorum queue redelivers a message before it dead-letters it. Needs a
-    /// [`dead_letter_exchange`](Self::dead_letter_exchange), without which the message would be dropped.
+    /// Sets how many times a quorum queue redelivers a message before dead-lettering it (`x-delivery-limit`).
     ///
-    /// A redelivery also counts where no handler failed: after a lost connection, a restart, a crash. So keep it
-    /// far above `max_attempts` of the handlers, whose failures end in the inbox's own dead letters.
+    /// This requires a [`dead_letter_exchange`](Self::dead_letter_exchange), because RabbitMQ would otherwise drop the
+    /// message. RabbitMQ 4 defaults to 20.
+    ///
+    /// Lost connections, restarts and crashes also count as redeliveries. Keep the limit well above the handlers'
+    /// `max_attempts`, so that failing messages end up in the inbox's own dead letters.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).delivery_limit(100).dead_letter_exchange("dead");
+    /// ```
     #[must_use]
     pub fn delivery_limit(self, limit: u32) -> Self {
         self.argument(DELIVERY_LIMIT, limit)
     }
 
-    /// Lifts the limit of 20 redeliveries that RabbitMQ 4 gives a quorum queue, by an `x-delivery-limit` of 2147483647.
-    /// Whoever else declares the queue has to repeat that argument, and an existing queue cannot get it.
+    /// Removes the default limit of 20 redeliveries that RabbitMQ 4 applies to quorum queues.
+    ///
+    /// This sets `x-delivery-limit` to 2147483647. Every other client that declares the queue must pass the same
+    /// argument, and it cannot be added to an existing queue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).unlimited_deliveries();
+    /// ```
     #[must_use]
     pub fn unlimited_deliveries(self) -> Self {
         self.argument(DELIVERY_LIMIT, UNLIMITED)
     }
 
-    /// The exchange to which the queue dead-letters.
+    /// Sets the exchange that receives the messages that RabbitMQ dead-letters. By default, there is none.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");
+    /// ```
     #[must_use]
     pub fn dead_letter_exchange(self, exchange: impl Into<String>) -> Self {
         self.argument(DEAD_LETTER_EXCHANGE, exchange.into())
     }
 
-    /// Sets any other argument of the queue, such as `x-single-active-consumer`. The last value for a name applies.
+    /// Sets any other queue argument, replacing an earlier value with the same name.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).argument("x-single-active-consumer", true);
+    /// ```
     #[must_use]
     pub fn argument(mut self, name: impl Into<String>, value: impl Into<Argument>) -> Self {
         self.arguments.insert(name.into(), value.into());
         self
     }
 
-    /// Declares a durable exchange too, before the queue is [bound](Self::bind).
+    /// Also declares a durable exchange, before the queue is [bound](Self::bind).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).exchange("events", ExchangeKind::Fanout).bind("events", "");
+    /// ```
     #[must_use]
     pub fn exchange(mut self, name: impl Into<String>, kind: ExchangeKind) -> Self {
         self.exchanges.push((name.into(), kind));
         self
     }
 
-    /// Binds the queue to an exchange that exists or is [declared](Self::exchange). Bindings are only added, never removed.
+    /// Binds the queue to an exchange, which must exist or be [declared](Self::exchange).
+    ///
+    /// The source only adds bindings. Removing this call does not remove the binding from the server.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Quorum).bind("shop", "order.*");
+    /// ```
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push((exchange.into(), routing_key.into()));
@@ -202,18 +263,18 @@ impl Declaration {
         self.kind
     }
 
-    /// Checks the settings that the server would accept although they lose messages. The server validates the others.
+    /// Rejects settings that the server accepts but that lose messages. The server validates the rest.
     pub(super) fn problem(&self, queue: &str) -> Option<String> {
         let problem = match self.declared_limit() {
             Some(..0) => {
-                "a negative delivery limit, which RabbitMQ 3 takes for 0: use `unlimited_deliveries` instead"
+                "a negative delivery limit, which RabbitMQ 3 treats as 0: use `unlimited_deliveries` instead"
             }
             Some(..UNLIMITED) if !self.arguments.contains_key(DEAD_LETTER_EXCHANGE) => {
-                "a delivery limit and without a dead letter exchange, so RabbitMQ would drop messages: name one in \
+                "a delivery limit but no dead letter exchange, so RabbitMQ would drop messages: set one with \
                  `dead_letter_exchange`, or remove the limit"
             }
             _ if self.arguments.contains_key(QUEUE_TYPE) => {
-                "the argument `x-queue-type`, which its `QueueKind` sets: remove the argument"
+                "the argument `x-queue-type`, which `QueueKind` already sets: remove the argument"
             }
             _ => return None,
         };
@@ -239,8 +300,8 @@ impl Declaration {
             .await
             .map_err(|error| {
                 let remedy = if is_soft(&error, &AMQPSoftError::PRECONDITIONFAILED) {
-                    ": it exists with other settings, or its arguments do not go together; make `declare` say what \
-                     the queue is, or leave it off"
+                    ": it exists with other settings, or its arguments conflict; change `declare` to match the queue, \
+                     or remove the call"
                 } else {
                     ""
                 };
@@ -261,8 +322,8 @@ impl Declaration {
                 .await
                 .map_err(|error| {
                     let remedy = if is_soft(&error, &AMQPSoftError::NOTFOUND) {
-                        ": create the exchange first, as `.exchange(name, ExchangeKind::Topic)` does, or correct its name \
-                         in `bind`"
+                        ": create the exchange first, for example with `.exchange(name, ExchangeKind::Topic)`, or \
+                         correct its name in `bind`"
                     } else {
                         ""
                     };
@@ -294,7 +355,8 @@ async fn declare_exchange(
     let declaring = channel.exchange_declare(exchange, kind, durable, FieldTable::default());
     declaring.await.map_err(|error| {
         SourceError::new(format!(
-            "the exchange `{name}` cannot be declared ({}): if it is somebody else's, leave `exchange` off and only `bind`",
+            "the exchange `{name}` cannot be declared ({}): if another application owns it, remove the `exchange` call \
+             and use only `bind`",
             reason(&error)
         ))
     })

@@ -1,4 +1,4 @@
-//! AMQP messages as envelopes, and back.
+//! Conversions between AMQP messages and envelopes.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -36,7 +36,7 @@ pub(super) fn envelope(delivery: Delivery) -> Envelope {
     }
     for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
         match header(value) {
-            // Bridges repeat the property, which does not mean a second layer.
+            // Bridges copy the property into a header. That does not mean the payload is encoded twice.
             Some(value)
                 if name.as_str().eq_ignore_ascii_case(CONTENT_ENCODING)
                     && envelope
@@ -122,7 +122,7 @@ fn integer(value: &AMQPValue) -> Option<i64> {
     })
 }
 
-/// The bytes of a header; `None` for one without a value.
+/// Returns the bytes of a header, or `None` if it has no value.
 fn header(value: &AMQPValue) -> Option<Bytes> {
     let text = match value {
         AMQPValue::Void => return None,
@@ -185,7 +185,7 @@ fn json(value: &AMQPValue, depth: usize) -> Value {
     }
 }
 
-/// The properties of a message to publish, and about how many bytes they take on the wire.
+/// Returns the properties for publishing a message, and their approximate size on the wire in bytes.
 pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize), String> {
     let mut size = 0;
     let mut named = |setting: &str, value: &Option<String>| match value {
@@ -210,7 +210,7 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
     if let Some(id) = named("correlation id", &envelope.correlation_id)? {
         properties = properties.with_correlation_id(id);
     }
-    // Of the other properties only this one is restored: it describes the payload, the rest one way that it went.
+    // Only this property is restored from its header: it describes the payload, not an earlier hop.
     let encodings = envelope
         .headers
         .get_all(CONTENT_ENCODING)
@@ -222,7 +222,7 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
     if let Some(published_at) = envelope.published_at {
         let seconds = published_at
             .duration_since(UNIX_EPOCH)
-            .map_err(|_| "it was published before 1970, which AMQP cannot say".to_owned())?
+            .map_err(|_| "its timestamp is before 1970, which AMQP cannot represent".to_owned())?
             .as_secs();
         properties = properties.with_timestamp(seconds);
     }
@@ -239,7 +239,7 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
         match headers.inner().get(&name) {
             Some(earlier) if *earlier != value => {
                 return Err(format!(
-                    "its header `{name}` has several different values, and AMQP has room for one"
+                    "its header `{name}` has several different values, but AMQP allows only one"
                 ));
             }
             _ => {

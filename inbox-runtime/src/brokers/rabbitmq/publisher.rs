@@ -18,29 +18,41 @@ use super::broker::RabbitMq;
 use super::message;
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, lock};
 
-/// The most unconfirmed messages of one publisher.
+/// The maximum number of unconfirmed messages per publisher.
 const CHANNELS: usize = 32;
 
-/// Room that a header frame needs besides the values that are counted.
+/// The space that a header frame needs in addition to the counted values.
 const FRAME_OVERHEAD: usize = 512;
 
-/// Publishes to a RabbitMQ server and waits for its confirms; made by [`RabbitMq::publisher`].
+/// A [`Publisher`] for RabbitMQ, created by [`RabbitMq::publisher`].
 ///
-/// Messages are persistent and mandatory: one that reaches no queue is
-/// [`Unroutable`](PublishError::Unroutable), one that the server did not confirm counts as not published,
-/// although it may have arrived. It connects with its first message, and again with the next one after a
-/// connection was lost. Up to 32 messages can be on their way at a time; clones share the connection.
+/// Messages are persistent and mandatory, and each publish waits for a publisher confirm. A message that reaches no
+/// queue fails with [`Unroutable`](PublishError::Unroutable). If no confirm arrives, the publish fails, although the
+/// server may have stored the message.
+///
+/// The publisher connects on its first publish, and reconnects on the next publish after losing its connection. Up to
+/// 32 messages can be unconfirmed at a time. Clones share the connection.
 ///
 /// # Destinations
 ///
-/// | destination | goes to |
+/// | destination | routed to |
 /// |---|---|
 /// | `orders` | the queue `orders`, through the default exchange |
 /// | `shop/order.placed` | the exchange `shop`, with the routing key `order.placed` |
 /// | `events/` | the exchange `events`, with an empty routing key (fanout) |
 /// | `/a/b` | the queue `a/b`, through the default exchange |
 ///
-/// The first `/` ends the exchange's name, so an exchange with a `/` in its name cannot be reached.
+/// The first `/` ends the exchange name, so you cannot publish to an exchange whose name contains a `/`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Inbox, brokers::RabbitMq};
+/// # fn example(pool: sqlx::PgPool) {
+/// let broker = RabbitMq::new("amqp://localhost");
+/// let builder = Inbox::builder(pool).relay(broker.publisher());
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct RabbitMqPublisher {
     broker: RabbitMq,
@@ -60,7 +72,7 @@ struct ChannelPool {
 }
 
 impl RabbitMq {
-    /// A publisher that waits for the server's confirms. Connects with its first message.
+    /// Creates a publisher for this server. It connects on its first publish.
     #[must_use]
     pub fn publisher(&self) -> RabbitMqPublisher {
         RabbitMqPublisher {
@@ -72,8 +84,17 @@ impl RabbitMq {
 }
 
 impl RabbitMqPublisher {
-    /// How long to wait for a confirm. The default is 30 seconds. A server that is short of memory or disk confirms
-    /// nothing.
+    /// Sets how long a publish waits for the server's confirm. Defaults to 30 seconds.
+    ///
+    /// A server that is low on memory or disk space stops sending confirms.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let publisher = broker.publisher().confirm_timeout(Duration::from_secs(10));
+    /// ```
     #[must_use]
     pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -98,7 +119,7 @@ impl RabbitMqPublisher {
         Ok(pool)
     }
 
-    /// Publishes properties that came from the server, and so fit into its frames.
+    /// Skips the size check: these properties came from the server, so they fit in its frames.
     pub(super) async fn publish_raw(
         &self,
         destination: &str,
@@ -134,11 +155,11 @@ impl RabbitMqPublisher {
         let (exchange, routing_key) = checked_route(destination)?;
         let pool = self.pool().await?;
         let _permit = pool.permits.acquire().await?;
-        // A header frame cannot be split: the server answers a larger one by closing the connection.
+        // A header frame cannot be split, and the server closes the connection if one is too large.
         let room = pool.connection.configuration().frame_max() as usize;
         if room != 0 && size + FRAME_OVERHEAD > room {
             let problem =
-                format!("its headers take {size} bytes, and the server takes frames of {room}");
+                format!("its headers have {size} bytes, but the server's frame size is {room}");
             return Err(Unpublished::Invalid(problem));
         }
         let channel = pool.channel().await.map_err(classify)?;
@@ -148,21 +169,21 @@ impl RabbitMqPublisher {
         };
         let sending = channel.basic_publish(exchange, routing_key, options, payload, properties);
         let confirmation = sending.await.map_err(classify)?.await.map_err(classify)?;
-        // Reused only once confirmed; a channel that is dropped earlier closes.
+        // A channel is reused only after its confirm. If it is dropped earlier, it closes.
         lock(&pool.idle).push(channel);
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
             Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
             Confirmation::Nack(_) => Err(Unpublished::Rejected(
-                "a queue is full or not available".to_owned(),
+                "a queue is full or unavailable".to_owned(),
             )),
-            Confirmation::NotRequested => Err("the channel does not confirm".into()),
+            Confirmation::NotRequested => Err("the channel is not in confirm mode".into()),
         }
     }
 }
 
 impl ChannelPool {
-    /// The server closes a channel for each message to a missing exchange, and the client does not always free its number.
+    /// Each publish to a missing exchange closes a channel, and the client does not always free its number.
     fn is_usable(&self) -> bool {
         let numbers = usize::from(self.connection.configuration().channel_max());
         self.connection.status().connected()
@@ -217,7 +238,7 @@ fn classify(error: lapin::Error) -> Unpublished {
     } else if is(AMQPSoftError::ACCESSREFUSED) {
         Unpublished::Rejected(reason(&error))
     } else if is(AMQPSoftError::PRECONDITIONFAILED) {
-        // Its size, or a header that means something to the server.
+        // The message is too large, or the server rejected one of its headers.
         Unpublished::Invalid(reason(&error))
     } else {
         error.into()

@@ -1,7 +1,8 @@
-//! A queue as the server has it, and the settings that would lose messages.
+//! Discovers a queue's settings on the server, and finds those that would lose messages.
 //!
-//! AMQP cannot ask for a queue's settings. But RabbitMQ refuses to declare an existing queue with others, and names the first
-//! that differs: so a guess is corrected until it is accepted. Policies stay unseen.
+//! AMQP cannot query a queue's settings. However, RabbitMQ rejects a declaration that differs from the existing queue,
+//! and names the first difference. This module corrects a guess until the server accepts it. Policies cannot be
+//! discovered this way.
 
 use inbox_core::SourceError;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
@@ -14,14 +15,14 @@ use super::declaration::{
     Argument, Arguments, DEAD_LETTER_EXCHANGE, DELIVERY_LIMIT, Declaration, QUEUE_TYPE, table,
 };
 
-/// More than a queue has settings.
+/// More than the number of settings that a queue can have.
 const MAX_GUESSES: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Queue {
     name: String,
     pub(super) exists: bool,
-    /// The server's last answer, if it did not tell all settings.
+    /// The server's last error, if it did not reveal all settings.
     refusal: Option<String>,
     options: QueueDeclareOptions,
     arguments: Arguments,
@@ -41,7 +42,7 @@ impl Queue {
         }
     }
 
-    /// Changes nothing and takes no message. What the server does not tell stays as `expected`.
+    /// Changes nothing and consumes no message. Settings that the server does not reveal stay as in `expected`.
     pub(super) async fn inspect(
         connection: &Connection,
         name: &str,
@@ -68,15 +69,15 @@ impl Queue {
             let Err(error) = declaring.await else {
                 return Ok(queue);
             };
-            // A refusal closes the channel.
+            // A rejected declaration closes the channel.
             channel = queue.channel(connection).await?;
             if queue.correct(&reason(&error)).is_none() {
                 queue.refusal = Some(reason(&error));
                 break;
             }
         }
-        // A user who may only read still learns the kind. Every queue refuses this consumer: a stream for its lack of a
-        // prefetch, the others for its offset.
+        // This reveals a stream even to a read-only user. Every queue rejects this consumer: a stream because it has no
+        // prefetch, and the other types because of its offset.
         let offset = table(&[("x-stream-offset".to_owned(), "next".into())].into())?;
         let consuming =
             channel.basic_consume(name, "".into(), BasicConsumeOptions::default(), offset);
@@ -106,7 +107,8 @@ impl Queue {
         ))
     }
 
-    /// Applies "inequivalent arg 'NAME' for queue ..: received .. but current is ..". `None` if that teaches nothing.
+    /// Applies "inequivalent arg 'NAME' for queue ..: received .. but current is ..". Returns `None` if the error
+    /// reveals nothing.
     fn correct(&mut self, refusal: &str) -> Option<()> {
         let (_, rest) = refusal.split_once("inequivalent arg '")?;
         let (setting, rest) = rest.split_once('\'')?;
@@ -119,7 +121,7 @@ impl Queue {
         Some(())
     }
 
-    /// Its own `x-delivery-limit`. A negative one is none, from RabbitMQ 4 on.
+    /// Returns the queue's own `x-delivery-limit`. Since RabbitMQ 4, a negative value means no limit.
     pub(super) fn delivery_limit(&self) -> Option<i64> {
         match self.arguments.get(DELIVERY_LIMIT) {
             Some(Argument::Number(limit @ 0..)) => Some(*limit),
@@ -131,44 +133,43 @@ impl Queue {
         self.arguments.contains_key(DEAD_LETTER_EXCHANGE)
     }
 
-    /// Why an inbox would lose its messages merely by reconnecting.
+    /// Reports a queue that would lose messages on every reconnect.
     pub(super) fn problem(&self) -> Option<String> {
         let name = &self.name;
         if self.arguments.get(QUEUE_TYPE) == Some(&"stream".into()) {
             return Some(format!(
-                "the RabbitMQ queue `{name}` is a stream, which does not remember what was acked, so each new connection \
-                 would skip messages: bind a quorum queue to the same exchange and consume that"
+                "the RabbitMQ queue `{name}` is a stream, which does not remember acks, so each new connection would \
+                 skip messages: bind a quorum queue to the same exchange and consume that instead"
             ));
         }
         self.options.auto_delete.then(|| {
             format!(
-                "the RabbitMQ queue `{name}` is deleted with its messages whenever its last consumer disconnects \
-                 (`auto_delete`): make it without"
+                "the RabbitMQ queue `{name}` is deleted with its messages whenever its last consumer disconnects: \
+                 recreate it without `auto_delete`"
             )
         })
     }
 
-    /// What may lose messages and is not refused.
+    /// Reports settings that are allowed but may lose messages.
     pub(super) fn warnings(&self) -> Vec<String> {
         let (name, mut warnings) = (&self.name, Vec::new());
         if let Some(refusal) = &self.refusal {
             warnings.push(format!(
-                "the settings of the queue `{name}` cannot be checked ({refusal}), which takes the permission `configure` \
-                 and a name short enough for the server's answers: see to it that it is durable, not `auto_delete`, and has \
-                 no low delivery limit"
+                "the settings of the queue `{name}` cannot be checked ({refusal}); the check needs the `configure` \
+                 permission and a queue name that fits in the server's error messages: make sure that the queue is \
+                 durable, is not `auto_delete`, and has no low delivery limit"
             ));
         }
         let settings = self.lossy_settings();
         if !settings.is_empty() {
             warnings.push(format!(
-                "the queue `{name}` can drop messages before they are processed, by {settings:?}: make it durable and \
-                 without `x-expires`, and give its limits a dead letter exchange"
+                "the queue `{name}` can drop unprocessed messages because of the settings {settings:?}: make it \
+                 durable, remove `x-expires`, and add a dead letter exchange if it has a TTL or length limit"
             ));
         }
         warnings
     }
 
-    /// The settings by which the queue's owner lets it drop messages that were not processed.
     fn lossy_settings(&self) -> Vec<&str> {
         let drops = !self.has_dead_letter_exchange();
         let overflow = self.arguments.get("x-overflow");
@@ -186,7 +187,7 @@ impl Queue {
     }
 }
 
-/// `None` if the argument is not set, or if the server cut its text off at 255 bytes.
+/// Returns `None` if the argument is not set, or if the server truncated its error at 255 bytes.
 fn current_value(refusal: &str) -> Option<Argument> {
     let (_, current) = refusal.rsplit_once(" but current is ")?;
     let quoted = current.strip_prefix("the value ").unwrap_or(current);

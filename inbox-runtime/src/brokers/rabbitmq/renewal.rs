@@ -1,8 +1,8 @@
-//! Replaces a message by a fresh copy before a quorum queue's delivery limit drops it.
+//! Replaces a message with a fresh copy before a quorum queue's delivery limit drops it.
 //!
-//! Crashes, reconnects and nacks all count towards that limit, and no consumer can change it. Parking the message would
-//! not do: an outage of the database is one of the causes. The original is acked only after the copy is confirmed, so at
-//! worst there is a duplicate.
+//! Crashes, reconnects and nacks all count toward that limit, and a consumer cannot change it. Parking the message is
+//! not an option, because a database outage is one of the causes. The original is acked only after the copy is
+//! confirmed, so the worst case is a duplicate.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,12 +21,12 @@ use crate::brokers::common::lock;
 /// Marks a copy, and holds the routing key of its original.
 const ROUTING_KEY: &str = "x-inbox-routing-key";
 
-/// Deliveries wait behind a renewal, so it is short, and none is tried for a while after one has failed.
+/// Deliveries wait during a renewal, so the timeout is short and a failed renewal is not retried for a while.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub(super) struct Renewal {
-    /// On a connection of its own: a server that is short of memory reads nothing from one that publishes, not even acks.
+    /// Uses its own connection: when memory is low, the server stops reading from publishing connections, even acks.
     publisher: RabbitMqPublisher,
     destination: String,
     limit: i64,
@@ -43,7 +43,7 @@ impl Renewal {
         }
     }
 
-    /// From half of the limit on. The other half is for renewals that fail, and for deliveries that never arrive.
+    /// Due at half of the limit. The other half allows for failed renewals and deliveries that never arrive.
     pub(super) fn is_due(&self, delivery: &Delivery) -> bool {
         delivery.redelivered
             && message::earlier_deliveries(&delivery.properties, false)
@@ -51,7 +51,7 @@ impl Renewal {
             && lock(&self.failed_at).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
     }
 
-    /// Returns the delivery if no copy has taken its place.
+    /// Returns the delivery if it could not be replaced.
     pub(super) async fn renew(&self, delivery: Delivery, channel: &Channel) -> Option<Delivery> {
         let publishing =
             self.publisher
@@ -61,16 +61,17 @@ impl Renewal {
             tracing::error!(
                 limit = self.limit,
                 error = &error as &dyn std::error::Error,
-                "RabbitMQ may soon drop a message for its redeliveries, and no copy can take its place: let the user write \
-                 to the exchange `amq.default`, or raise the queue's `delivery-limit` by a policy"
+                "RabbitMQ may soon drop a message at its delivery limit, and publishing a fresh copy failed: grant the \
+                 user write permission on the exchange `amq.default`, or raise the queue's `delivery-limit` with a \
+                 policy"
             );
             return Some(delivery);
         }
         tracing::info!(
             destination = self.destination,
-            "a message that was redelivered often is replaced by a copy"
+            "replacing a message with a fresh copy, because it is approaching the queue's delivery limit"
         );
-        // This fails only with the channel, whose loss the consumer reports.
+        // This fails only if the channel is lost, which the consumer reports.
         let _ = channel
             .basic_ack(delivery.delivery_tag, BasicAckOptions::default())
             .await;
@@ -83,7 +84,7 @@ fn copy(delivery: &Delivery) -> BasicProperties {
     let text = |text: &ShortString| AMQPValue::LongString(text.as_str().into());
     let mut headers = without(original, "x-delivery-count");
     headers.insert(ROUTING_KEY.into(), text(&delivery.routing_key));
-    // The server would refuse another user's name, and route by `CC` once more.
+    // The server would reject another user's name, and would route by `CC` again.
     if let Some(user) = original.user_id() {
         headers.insert("amqp-user-id".into(), text(user));
     }

@@ -19,58 +19,77 @@ use super::queue::Queue;
 use super::renewal::Renewal;
 use crate::brokers::common::{id_options, sole_reader};
 
-/// RabbitMQ's `consumer_timeout` unless its operator changed it.
+/// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The delivery limit of a quorum queue that has none of its own, from RabbitMQ 4.0 on.
+/// The default delivery limit of a quorum queue since RabbitMQ 4.0.
 const DELIVERY_LIMIT: u32 = 20;
 
 /// How long declaring and subscribing may take, once connected.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A queue of a RabbitMQ server as a source of messages; made by [`RabbitMq::queue`].
+/// A source that consumes a RabbitMQ queue, created by [`RabbitMq::queue`].
 ///
-/// Each time it is opened it makes a connection and a channel of its own and subscribes anew. It does not
-/// reconnect by itself, so a delivery of a lost channel is never settled on another one.
+/// Each time the runtime opens the source, it creates a new connection, channel and subscription. A delivery is always
+/// settled on the channel that delivered it.
 ///
-/// # What becomes of a message
+/// # Messages
 ///
-/// The properties `message-id`, `type`, `content-type`, `correlation-id` and `timestamp`, the routing key and
-/// the headers are in the [`Envelope`](inbox_core::Envelope); the payload is not touched. Texts and byte arrays
-/// among the headers keep their bytes, numbers are decimal text, booleans `true` or `false`, tables and arrays
-/// JSON; a header without a value is kept as null. A message that is nacked goes to the queue again
-/// and is never rejected, for without a dead letter exchange RabbitMQ drops what is rejected.
+/// The [`Envelope`](inbox_core::Envelope) contains the unmodified payload, the routing key, the headers, and the
+/// properties `message-id`, `type`, `content-type`, `correlation-id` and `timestamp`.
 ///
-/// The other properties become headers: `content-encoding`, `amqp-reply-to`, `amqp-expiration`, `amqp-user-id`,
-/// `amqp-app-id`, `amqp-cluster-id`, `amqp-priority`, `amqp-delivery-mode` unless it is persistent, and `amqp-timestamp`
-/// if it is too large to be a time. A producer can write such headers itself, so `amqp-user-id` proves nothing.
+/// Header values are converted to bytes. Strings and byte arrays are unchanged, numbers become decimal text, booleans
+/// become `true` or `false`, and tables and arrays become JSON. A header without a value is kept as null.
 ///
-/// # What it cannot do
+/// The remaining properties become the headers `content-encoding`, `amqp-reply-to`, `amqp-expiration`, `amqp-user-id`,
+/// `amqp-app-id`, `amqp-cluster-id` and `amqp-priority`. A non-persistent message also gets `amqp-delivery-mode`, and a
+/// timestamp that is too large to be a time in seconds becomes `amqp-timestamp`. Producers can set these headers
+/// themselves, so do not use `amqp-user-id` for authentication.
 ///
-/// RabbitMQ has no delays, so the runtime delays messages in memory or parks them; see
-/// [`settle_window`](Self::settle_window). Properties and header names must be UTF-8: an invalid `message-id` arrives
-/// as U+0000 and is refused as an id; elsewhere `?` replaces the bytes that are not ASCII. Headers nested deeper than
-/// 64 levels arrive as raw bytes.
+/// Properties and header names must be UTF-8. An invalid `message-id` is replaced with U+0000 characters and rejected
+/// as an id. In other invalid text, `?` replaces each non-ASCII byte. Header values that are nested more than 64 levels
+/// deep arrive as raw bytes.
 ///
-/// # What is checked
+/// # Retries
 ///
-/// At start-up and whenever the source is opened: the queue is no stream and not `auto_delete`, and its delivery limit
-/// leaves a message that crashes its process all its attempts. Settings that drop waiting messages get a warning.
+/// RabbitMQ cannot delay a redelivery, so the runtime waits in memory or parks the message in the database. See
+/// [`settle_window`](Self::settle_window). A nack always requeues the message, because RabbitMQ would otherwise drop it
+/// if the queue has no dead letter exchange.
 ///
-/// AMQP tells a queue's settings only by refusing other ones, so the server logs a `precondition_failed` for each that
-/// [`declare`](Self::declare) does not name. A user without the permission *configure* learns only whether it is a
-/// stream, and gets a warning. Nobody sees policies.
+/// # Queue checks
 ///
-/// # What the server counts
+/// At startup and each time it is opened, the source checks that the queue is neither a stream nor `auto_delete`. At
+/// startup, it also checks that the delivery limit is at least the handlers' `max_attempts`, and logs a warning for
+/// settings that can drop waiting messages.
 ///
-/// A quorum queue counts redeliveries (`x-delivery-count`), whatever their cause, and gives a message up beyond its limit:
-/// from RabbitMQ 4.0 on 20, unless another is set. So at half of the [limit](Self::delivery_limit) the source publishes a
-/// copy to the end of the queue, and then acks the original. For that its user needs the permission *write* on
-/// `amq.default`; without it, an error is logged and the message is delivered as it is. The copy has `user-id` and `CC` in
-/// the headers `amqp-user-id` and `x-inbox-cc`.
+/// AMQP reveals a queue's settings only by rejecting a declaration with different ones. The server therefore logs a
+/// `precondition_failed` error for each setting that you did not pass to [`declare`](Self::declare). Without the
+/// *configure* permission, the source can only detect a stream, and logs a warning. Settings that come from a policy
+/// are never detected.
 ///
-/// A queue whose arguments name a dead letter exchange gets no copies, and is left to use it. A message that was
-/// dead-lettered and moved back (`x-death`) counts as redelivered.
+/// # Delivery limits
+///
+/// A quorum queue counts every redelivery in `x-delivery-count`, regardless of its cause, and drops a message that
+/// exceeds the delivery limit. Since RabbitMQ 4.0, the default limit is 20.
+///
+/// To prevent that loss, the source replaces a message that has reached half of the [limit](Self::delivery_limit): it
+/// publishes a copy to the end of the queue, and then acks the original. This requires *write* permission on
+/// `amq.default`. Without it, the source logs an error and delivers the original. In the copy, `user-id` and `CC` move
+/// to the headers `amqp-user-id` and `x-inbox-cc`.
+///
+/// If the queue's arguments include a dead letter exchange, the source makes no copies and lets RabbitMQ dead-letter
+/// the message. A message that was dead-lettered and moved back (`x-death`) counts as redelivered.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::Inbox;
+/// # use inbox_runtime::brokers::{QueueKind, RabbitMq};
+/// # fn example(pool: sqlx::PgPool) {
+/// let orders = RabbitMq::new("amqp://localhost").queue("orders").declare(QueueKind::Quorum);
+/// let builder = Inbox::builder(pool).source("orders", orders);
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct RabbitMqSource {
     broker: RabbitMq,
@@ -85,7 +104,14 @@ pub struct RabbitMqSource {
 }
 
 impl RabbitMq {
-    /// A source that consumes the queue `name`.
+    /// Creates a source that consumes the queue `name`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders");
+    /// ```
     pub fn queue(&self, name: impl Into<String>) -> RabbitMqSource {
         RabbitMqSource {
             broker: self.clone(),
@@ -107,14 +133,32 @@ impl RabbitMq {
 }
 
 impl RabbitMqSource {
-    /// Declares the queue when the source is opened, so that it is there. Without this the queue must exist.
+    /// Declares the queue each time the source is opened, creating it if necessary.
+    ///
+    /// Pass a [`QueueKind`], or a [`Declaration`] to add arguments and bindings. By default, the queue must already
+    /// exist.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::QueueKind;
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders").declare(QueueKind::Quorum);
+    /// ```
     #[must_use]
     pub fn declare(mut self, queue: impl Into<Declaration>) -> Self {
         self.declaration = Some(queue.into());
         self
     }
 
-    /// The name under which the server lists the consumer. By default the server chooses one.
+    /// Sets the tag that identifies this consumer on the server. By default, the server generates one.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders").consumer_tag("billing-1");
+    /// ```
     #[must_use]
     pub fn consumer_tag(mut self, tag: impl Into<String>) -> Self {
         self.consumer_tag = tag.into();
@@ -125,35 +169,69 @@ impl RabbitMqSource {
         "a CloudEvent's `source` and `id`, the property `message-id`, the headers `message-id` and `x-message-id`."
     );
 
-    /// The server's `consumer_timeout`, after which it requeues everything unsettled: 30 minutes by default, `None` if
-    /// it is disabled. No delivery is delayed in memory for longer.
+    /// Tells the source the server's `consumer_timeout`, after which RabbitMQ requeues unacknowledged deliveries.
+    ///
+    /// The runtime never delays a delivery in memory for longer than this. Defaults to 30 minutes, like RabbitMQ. Pass
+    /// `None` if the timeout is disabled on the server.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders").settle_window(Duration::from_secs(10 * 60));
+    /// ```
     #[must_use]
     pub fn settle_window(mut self, window: impl Into<Option<Duration>>) -> Self {
         self.settle_window = window.into();
         self
     }
 
-    /// The queue's delivery limit, if it comes from a policy, which the source cannot see. The default is RabbitMQ 4's: 20.
-    /// `u32::MAX` says that the queue drops nothing, because it has no limit or a policy gives it a dead letter exchange.
-    /// See [what the server counts](Self#what-the-server-counts).
+    /// Tells the source about a delivery limit that is set by a policy, which it cannot detect.
+    ///
+    /// Defaults to 20, like RabbitMQ 4. Pass `u32::MAX` if the queue never drops messages, because it has no limit or a
+    /// policy gives it a dead letter exchange. See [Delivery limits](Self#delivery-limits).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders").delivery_limit(100);
+    /// ```
     #[must_use]
     pub const fn delivery_limit(mut self, limit: u32) -> Self {
         self.delivery_limit = Some(limit);
         self
     }
 
-    /// The server's `max_message_size` in bytes. If it is given, the inbox refuses to start when the database could not
-    /// store such a message.
+    /// Tells the source the server's `max_message_size`, in bytes.
+    ///
+    /// If this is set, the inbox fails to start when the database could not store a message of this size. By default,
+    /// the size is not checked.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("orders").max_payload(16 * 1024 * 1024);
+    /// ```
     #[must_use]
     pub const fn max_payload(mut self, bytes: u64) -> Self {
         self.max_payload = Some(bytes);
         self
     }
 
-    /// Uses the routing key (an account, a customer) as the ordering key, unless the handler has an `order_by`.
+    /// Uses the routing key as the ordering key, unless the handler has an `order_by` option.
     ///
-    /// Not the default, because in most topologies the routing key names a kind of message, and a queue with a single
-    /// kind would then keep a single worker busy.
+    /// Use this when the routing key identifies an entity, such as an account. It is off by default, because routing
+    /// keys usually identify a message type, and a queue with one type would then use only one worker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let source = broker.queue("accounts").ordered_by_routing_key();
+    /// ```
     #[must_use]
     pub fn ordered_by_routing_key(mut self) -> Self {
         self.orders_by_routing_key = true;
@@ -172,18 +250,18 @@ impl RabbitMqSource {
         Queue::inspect(connection, &self.queue, &expected).await
     }
 
-    /// After how many redeliveries the queue may drop a message.
+    /// Returns the number of redeliveries after which the queue may drop a message.
     fn drops_after(&self, queue: &Queue) -> i64 {
-        // It drops nothing, and would dead-letter a copy under the wrong routing key.
+        // Such a queue drops nothing, and would dead-letter a copy under the wrong routing key.
         if queue.has_dead_letter_exchange() {
             return UNLIMITED;
         }
-        // On every version, an unseen policy can be lower than the queue's own limit.
+        // On every RabbitMQ version, a policy can set a lower limit than the queue's own.
         let own = queue.delivery_limit().unwrap_or(UNLIMITED);
         own.min(self.delivery_limit.unwrap_or(DELIVERY_LIMIT).into())
     }
 
-    /// What is wrong with the lowest delivery limit. One that others have set counts only if the `queue` drops by it.
+    /// Checks the lowest delivery limit. A limit that was set elsewhere counts only if `queue` drops messages at it.
     fn limit_problem(&self, queue: Option<&Queue>, limits: &ConsumerLimits) -> Option<String> {
         let dropping = queue.filter(|queue| !queue.has_dead_letter_exchange());
         let found = dropping.and_then(Queue::delivery_limit);
@@ -197,7 +275,7 @@ impl RabbitMqSource {
                 dropping.and(self.delivery_limit).map(i64::from),
                 "the queue's policy and the number in `RabbitMqSource::delivery_limit`",
             ),
-            (found, "it by making the queue anew"),
+            (found, "it by recreating the queue"),
         ];
         let (limit, remedy) = candidates
             .into_iter()
@@ -205,8 +283,8 @@ impl RabbitMqSource {
             .min()?;
         (limit < UNLIMITED.min(limits.max_attempts.into())).then(|| {
             format!(
-                "the RabbitMQ queue `{}` gives a message up after {limit} redeliveries (`x-delivery-limit`), and a handler \
-                 may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
+                "the RabbitMQ queue `{}` discards a message after {limit} redeliveries (`x-delivery-limit`), but a \
+                 handler may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
                 self.queue, limits.max_attempts
             )
         })
@@ -234,19 +312,19 @@ impl RabbitMqSource {
         let channel = connection
             .create_channel()
             .await
-            .map_err(|error| failed("no channel", &error))?;
+            .map_err(|error| failed("opening a channel failed", &error))?;
         if let Some(declaration) = &self.declaration {
             declaration.declare(&channel, &self.queue, &name).await?;
             if !queue.exists {
                 tracing::warn!(
                     queue = self.queue,
-                    "there was no such queue, and it is made now; unless this is the first start, check its name"
+                    "created the queue because it did not exist; if this is not the first start, check its name"
                 );
             }
         } else if !queue.exists {
             return Err(SourceError::new(format!(
-                "there is no queue `{}`: create it, correct the name or the virtual host, or let the source make it with \
-                 `.declare(QueueKind::Quorum)`",
+                "there is no queue `{}`: create it, correct the name or the virtual host, or let the source create it \
+                 with `.declare(QueueKind::Quorum)`",
                 self.queue
             )));
         }
@@ -255,9 +333,9 @@ impl RabbitMqSource {
         channel
             .basic_qos(prefetch, BasicQosOptions { global: false })
             .await
-            .map_err(|error| failed("no prefetch", &error))?;
-        // In a task, which outlives a dropped opening. If this call is dropped, the client keeps the consumer and its
-        // connection for good, and the server gives it messages that nobody reads.
+            .map_err(|error| failed("setting the prefetch failed", &error))?;
+        // Spawned so that it completes even if `open` is canceled. If this call were dropped, the client would leak the
+        // consumer and its connection, and the server would send it messages that are never read.
         let subscriber = channel.clone();
         let consuming = tokio::spawn(async move {
             let options = BasicConsumeOptions::default();
@@ -267,8 +345,8 @@ impl RabbitMqSource {
         });
         let consumer = consuming
             .await
-            .map_err(|error| SourceError::with_source("the subscription was cut off", error))?
-            .map_err(|error| failed("no subscription", &error))?;
+            .map_err(|error| SourceError::with_source("the subscription was interrupted", error))?
+            .map_err(|error| failed("subscribing failed", &error))?;
         Ok(assignment::new(
             self.queue.clone(),
             connection,
@@ -310,7 +388,7 @@ impl Source for RabbitMqSource {
         let mut problems = self.broker.problems();
         if self.queue.is_empty() {
             problems
-                .push("the RabbitMQ queue has no name: name it in `RabbitMq::queue`".to_owned());
+                .push("the RabbitMQ queue has no name: pass one to `RabbitMq::queue`".to_owned());
         }
         for (setting, name) in [("queue", &self.queue), ("consumer_tag", &self.consumer_tag)] {
             if let Err(problem) = short(name) {
@@ -322,8 +400,8 @@ impl Source for RabbitMqSource {
         }
         if self.settle_window.is_some_and(|window| window.is_zero()) {
             problems.push(format!(
-                "the settle window of the RabbitMQ queue `{}` is zero, so nothing could be settled in time: give \
-                 `settle_window` the server's consumer_timeout, or `None` where that is switched off",
+                "the settle window of the RabbitMQ queue `{}` is zero, so no delivery could be acked in time: set \
+                 `settle_window` to the server's `consumer_timeout`, or to `None` if that is disabled",
                 self.queue
             ));
         }
@@ -332,7 +410,7 @@ impl Source for RabbitMqSource {
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let broker_info = BrokerInfo::new(self.capabilities());
-        // This much is known while the server is away.
+        // This check works even if the server is unavailable.
         if let Some(problem) = self.limit_problem(None, limits) {
             return Ok(broker_info.problems([problem]));
         }
@@ -350,7 +428,7 @@ impl Source for RabbitMqSource {
             .await
             .map_err(|_| {
                 SourceError::new(format!(
-                    "RabbitMQ did not let the queue `{}` be consumed within {SET_UP_TIMEOUT:?}",
+                    "subscribing to the RabbitMQ queue `{}` timed out after {SET_UP_TIMEOUT:?}",
                     self.queue
                 ))
             })?
@@ -392,7 +470,7 @@ mod tests {
         assert_eq!(capabilities.max_delay, None);
         assert!(capabilities.counts_nacks);
         assert!(!capabilities.orders_by_key);
-        assert!(!capabilities.counts_deliveries, "nobody said what it is");
+        assert!(!capabilities.counts_deliveries, "the queue type is unknown");
         let quorum = source().declare(QueueKind::Quorum).capabilities();
         assert!(quorum.counts_deliveries);
         let by_key = source().ordered_by_routing_key().capabilities();

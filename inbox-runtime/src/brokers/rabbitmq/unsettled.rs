@@ -1,4 +1,4 @@
-//! What was delivered on a channel and not settled yet, and the frames that settle it.
+//! Tracks a channel's unsettled deliveries, and plans the frames that settle them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use inbox_core::{Disposition, SettleToken};
 /// Tokens and delivery tags both increase, so they sort alike.
 #[derive(Default)]
 pub(super) struct Unsettled {
-    /// Delivery tags by the numbers of their tokens.
+    /// Maps token numbers to delivery tags.
     tags: BTreeMap<u64, u64>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Planned {
 pub(super) enum Frame {
     Ack {
         tag: u64,
-        /// And everything unsettled before it.
+        /// Also acks all earlier unsettled tags.
         multiple: bool,
     },
     Nack {
@@ -38,11 +38,11 @@ impl Unsettled {
         self.tags.insert(number, tag);
     }
 
-    /// Removes the settled deliveries and returns their frames, to be sent in order and before those of later calls.
-    /// Void tokens get no frame.
+    /// Removes the settled deliveries and returns their frames, which must be sent in order and before those of later
+    /// calls. Revoked tokens get no frame.
     ///
-    /// A multiple ack settles all earlier tags, and closes the channel if its own is settled. So it is used only for a
-    /// prefix of the unsettled deliveries that this call acks entirely.
+    /// A multiple ack settles all earlier tags, and closes the channel if its own tag is already settled. It is
+    /// therefore used only for a prefix of the unsettled deliveries that this call acks entirely.
     pub(super) fn settle(&mut self, dispositions: &[(SettleToken, Disposition)]) -> Vec<Planned> {
         let mut planned = Vec::new();
         let mut acked = BTreeMap::new();
@@ -99,7 +99,7 @@ mod tests {
             .collect()
     }
 
-    /// Tags from 1, their tokens from 101.
+    /// Tags start at 1, and their tokens at 101.
     fn delivered(count: u64) -> Unsettled {
         let mut unsettled = Unsettled::default();
         for tag in 1..=count {
@@ -185,14 +185,14 @@ mod tests {
         assert_eq!(unsettled.settle(&acks([101])), []);
     }
 
-    /// The server's side, by its own rules: an unknown tag closes the channel.
+    /// A model of the server, where an unknown tag closes the channel.
     #[derive(Default)]
     struct Server {
         unacked: Vec<u64>,
     }
 
     impl Server {
-        /// Which deliveries a frame settled.
+        /// Returns the deliveries that the frame settled.
         fn take(&mut self, frame: Frame) -> Vec<u64> {
             let (tag, multiple) = match frame {
                 Frame::Ack { tag, multiple } => (tag, multiple),
@@ -228,7 +228,7 @@ mod tests {
                         in_flight.push((number, tag));
                     }
                 }
-                // The oldest in most cases, as it is in life, and anything else.
+                // Finish either the oldest deliveries, as is typical, or random ones.
                 if random.bool() {
                     random.shuffle(&mut in_flight);
                 } else {
@@ -270,7 +270,7 @@ mod tests {
                 carried_out.sort_unstable();
                 assert!(
                     carried_out.into_iter().eq(0..ended.len()),
-                    "seed {seed}: each verdict is carried out once"
+                    "seed {seed}: each disposition is carried out once"
                 );
                 let many = planned
                     .iter()
@@ -291,7 +291,7 @@ mod tests {
         }
     }
 
-    /// Whether nothing unacked lies between these.
+    /// Returns `true` if no unacked delivery lies between these.
     fn is_run(ended: &[(u64, u64)], server: &Server) -> bool {
         let last = ended.iter().map(|(_, tag)| *tag).max();
         server.unacked.first().copied() > last || server.unacked.is_empty()

@@ -17,7 +17,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::stream::Stream;
 use lapin::tcp::AsyncTcpStream;
 
-/// Arrays and tables below this depth reach the client as the bytes they are made of.
+/// Arrays and tables nested deeper than this reach the client as raw bytes.
 const MAX_DEPTH: usize = 64;
 
 const FRAME_HEAD: usize = 7;
@@ -25,7 +25,7 @@ const HEADER_FRAME: u8 = 2;
 
 pub(super) type GuardedRuntime = Runtime<RuntimeParts<Tokio, GuardedReactor>>;
 
-/// The runtime for a connection of the AMQP client; must be called within tokio.
+/// Returns the runtime for an AMQP connection. Must be called within a tokio runtime.
 pub(super) fn runtime() -> GuardedRuntime {
     Runtime::new(RuntimeParts::new(
         Tokio::current(),
@@ -125,7 +125,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 /// Tracks frame boundaries. Only header frames are buffered whole, and they keep their length.
 #[derive(Default)]
 struct Frames {
-    /// `given..ready` may be read; the rest is an incomplete frame head or header frame.
+    /// `consumed..ready` may be read; the rest is an incomplete frame head or header frame.
     bytes: Vec<u8>,
     consumed: usize,
     ready: usize,
@@ -225,7 +225,7 @@ fn sanitize_properties(rest: &mut Cursor<'_>) -> Option<()> {
             Property::Text => sanitize_text(rest.short()?),
             Property::Id => {
                 let id = rest.short()?;
-                // Repairing could merge two ids. Zeros are refused as an id.
+                // Repairing could merge two ids. Zeros are rejected as an id.
                 if std::str::from_utf8(id).is_err() {
                     id.fill(0);
                 }
@@ -247,7 +247,7 @@ fn sanitize_text(text: &mut [u8]) {
     }
 }
 
-/// Goes through a table (or an array) and what is nested in it, without recursion.
+/// Walks a table or array and its nested values, without recursion.
 fn sanitize_values<'a>(outer: &mut Cursor<'a>, named: bool) -> Option<()> {
     let mut open: Vec<(Cursor<'a>, bool)> = vec![(Cursor(std::mem::take(&mut outer.0)), named)];
     while let Some((rest, named)) = open.last_mut() {
@@ -362,7 +362,7 @@ mod tests {
             frame(3, &[0xCE, 2, 0, 255]),
             frame(3, b""),
             frame(8, b""),
-            // Not the form of a header: for the client to judge.
+            // Malformed headers are left to the client.
             frame(2, &header(1 << 13, b"\0\0\0\x09")),
             frame(2, b""),
             frame(2, &header(1 << 13, &table(b"n", b"?"))),
@@ -405,7 +405,7 @@ mod tests {
             let length = random.usize(0..80);
             let mut bytes: Vec<u8> = (0..length).map(|_| random.u8(..)).collect();
             if bytes.len() > 30 {
-                // Often with the form of a header's beginning.
+                // Make most inputs start like a real header.
                 bytes[12] = 0xFF;
                 bytes[16..20].copy_from_slice(&[0, 0, 0, random.u8(..12)]);
             }

@@ -1,4 +1,4 @@
-//! What a Kafka source says of itself and of its settings.
+//! Tests of a Kafka source's capabilities and setting checks.
 
 use super::*;
 

@@ -1,15 +1,15 @@
-//! What a window commits, in whatever order its records are settled.
+//! Tests of the offsets that a window commits when records are settled in any order.
 
 use super::*;
 
 const NACK: Disposition = Disposition::Nack { delay: None };
 
-/// One that may have two records in flight.
+/// Creates a window with a prefetch of two.
 fn begin(inherited: Inherited) -> Window {
     Window::new("orders".into(), 0, inherited, NonZeroUsize::new(2).unwrap())
 }
 
-/// One with these records in flight, which the group knows of.
+/// Creates a window with these records in flight and covered by a checkpoint.
 fn window(offsets: impl IntoIterator<Item = i64>) -> Window {
     let mut window = begin(Inherited::Nothing);
     for offset in offsets {
@@ -18,7 +18,7 @@ fn window(offsets: impl IntoIterator<Item = i64>) -> Window {
     window
 }
 
-/// Delivers a record, and commits before if it has to. Answers whether it is in doubt.
+/// Delivers a record, committing first if necessary. Returns `true` if it is in doubt.
 fn start(window: &mut Window, offset: i64) -> bool {
     if !window.may_start(offset) {
         let checkpoint = window.to_commit(false).unwrap();
@@ -101,12 +101,12 @@ fn what_comes_last_and_is_no_record_is_passed_over() {
         window.skip_to(5);
         assert_eq!(done(&window), expected, "after {offset}");
     }
-    // Where the client was sent to, nothing was found yet.
+    // No record has arrived since the seek.
     window.seek(3);
     window.skip_to(9);
     assert_eq!(done(&window), Some(5));
     assert!(window.is_past(2));
-    // A partition that has nothing else.
+    // A partition with only transaction markers.
     let mut window = begin(Inherited::Nothing);
     window.skip_to(4);
     assert_eq!(window.to_commit(false).unwrap().offset, 4);
@@ -126,7 +126,7 @@ fn a_record_is_settled_once() {
 #[test]
 fn the_group_knows_what_may_be_started_before_it_is() {
     let mut window = begin(Inherited::Nothing);
-    assert!(!window.may_start(10), "nobody knows of it");
+    assert!(!window.may_start(10), "no checkpoint covers it");
     let checkpoint = window.to_commit(false).unwrap();
     assert_eq!(checkpoint.offset, 10, "nothing is done");
     assert!(checkpoint.started > 10);
@@ -136,7 +136,7 @@ fn the_group_knows_what_may_be_started_before_it_is() {
         window.take(offset);
     }
     assert!(!window.may_start(checkpoint.started));
-    // It is on its way before anybody has to wait for it, and further the faster they come.
+    // The next checkpoint is due before a record has to wait for it, and reaches further at a higher rate.
     window.on_commit_sent();
     let next = window.to_commit(false).unwrap();
     assert_eq!((next.offset, window.is_blocked()), (10, true));
@@ -164,9 +164,9 @@ fn after_a_crash_those_are_in_doubt_that_may_have_been_started_and_no_others() {
             [true, false, false, false],
         ),
         (Inherited::Nothing, 10, [false; 4]),
-        // As many as can be in flight.
+        // One prefetch of records.
         (Inherited::Unknown, 10, [true, true, false, false]),
-        // The topic was made anew.
+        // The topic was recreated.
         (
             Inherited::Checkpoint(checkpoint),
             0,
@@ -200,7 +200,7 @@ fn what_ended_in_order_is_in_doubt_for_nobody() {
     window.on_committed(checkpoint);
     assert_eq!(window.to_commit(true), None);
 
-    // What a crash before left in doubt stays so.
+    // Records that an earlier crash left in doubt remain in doubt.
     let inherited = Checkpoint {
         offset: 0,
         started: 5,
