@@ -53,7 +53,7 @@ pub(crate) async fn arrives_unchanged<R: Rig>() -> Checked {
         let envelope = &one.delivery.envelope;
         ensure!(
             envelope.payload == *payload,
-            "the payload of `m-{n}` ({} bytes) arrives as other {} bytes",
+            "the payload of `m-{n}` ({} bytes) was changed, and arrived with {} bytes",
             payload.len(),
             envelope.payload.len()
         );
@@ -91,11 +91,11 @@ pub(crate) async fn unsettled_comes_again<R: Rig>() -> Checked {
     let again = second.take_ids(&["m-2", "m-3"]).await?;
     ensure!(
         again.iter().all(|one| one.id != "m-1"),
-        "`m-1` was acked and came again: {:?}",
+        "`m-1` was acked but was redelivered: {:?}",
         ids(&again)
     );
     second.settle_all(again, Disposition::Ack).await?;
-    ensure_silent(&mut second, "all are acked").await?;
+    ensure_silent(&mut second, "all messages were acked").await?;
     drop(second);
     queue.ensure_empty().await
 }
@@ -103,7 +103,7 @@ pub(crate) async fn unsettled_comes_again<R: Rig>() -> Checked {
 async fn ensure_silent(opened: &mut Opened, why: &str) -> Checked {
     match opened.next_within(QUIET).await? {
         None => Ok(()),
-        Some(taken) => Err(format!("{why}, and `{}` is delivered", taken.id).into()),
+        Some(taken) => Err(format!("{why}, but `{}` was delivered", taken.id).into()),
     }
 }
 
@@ -113,7 +113,7 @@ pub(crate) async fn any_order<R: Rig>() -> Checked {
     queue.rig.publish(&orders(&all)).await?;
     let mut first = queue.open(24).await?;
     let mut taken = first.take(24).await?;
-    // Alone, from the back; then several at once with gaps and in no order; `m-3` and `m-11` are left.
+    // Ack single deliveries in reverse, then unordered groups with gaps. `m-3` and `m-11` stay unacked.
     for id in ["m-19", "m-7"] {
         let one = pick(&mut taken, id)?;
         first.ack(one).await?;
@@ -121,7 +121,7 @@ pub(crate) async fn any_order<R: Rig>() -> Checked {
     for group in [
         &["m-5", "m-0", "m-12"][..],
         &["m-18", "m-1", "m-2", "m-10"],
-        // More than the ten that some brokers take in one request.
+        // More than the ten that some brokers accept in one request.
         &[
             "m-4", "m-6", "m-17", "m-8", "m-9", "m-16", "m-15", "m-13", "m-14", "m-23", "m-21",
             "m-20", "m-22",
@@ -145,12 +145,15 @@ pub(crate) async fn any_order<R: Rig>() -> Checked {
     if queue.capabilities().acks_in_order {
         ensure!(
             !acked.iter().any(|id| ["m-0", "m-1", "m-2"].contains(id)),
-            "before `m-3` all is acked, and {acked:?} came again"
+            "everything before `m-3` was acked, but {acked:?} were redelivered"
         );
         let rest = drain(&mut second).await?;
         second.settle_all(rest, Disposition::Ack).await?;
     } else {
-        ensure!(acked.is_empty(), "{acked:?} were acked and came again");
+        ensure!(
+            acked.is_empty(),
+            "{acked:?} were acked but were redelivered"
+        );
     }
     second.settle_all(again, Disposition::Ack).await?;
     drop(second);
@@ -176,7 +179,7 @@ pub(crate) async fn settled_once<R: Rig>() -> Checked {
     let one = pick(&mut taken, "m-1")?;
     let number = one.delivery.token.number();
     first.ack(one).await?;
-    // The type prevents a second settle. A forged one may get any answer, but must not settle another delivery.
+    // The type prevents a second settle. A forged token may get any result, but must not settle another delivery.
     for disposition in [Disposition::Ack, NACK] {
         let _ = first
             .settle(vec![(SettleToken::new(number), disposition)])
@@ -189,9 +192,9 @@ pub(crate) async fn settled_once<R: Rig>() -> Checked {
         .await?;
     ensure!(
         answers.iter().all(Result::is_err),
-        "a token that was never given out is answered with Ok"
+        "`settle` returned `Ok` for a token that was never issued"
     );
-    // The assignment is as good as before.
+    // The assignment still works.
     let two = pick(&mut taken, "m-2")?;
     first.ack(two).await?;
     drop((taken, first));
@@ -200,7 +203,7 @@ pub(crate) async fn settled_once<R: Rig>() -> Checked {
     let again = second.take_ids(&["m-3", "m-4"]).await?;
     ensure!(
         again.iter().all(|one| ["m-3", "m-4"].contains(&&*one.id)),
-        "`m-1` and `m-2` were acked, and this came again: {:?}",
+        "`m-1` and `m-2` were acked, but these were redelivered: {:?}",
         ids(&again)
     );
     second.settle_all(again, Disposition::Ack).await?;
@@ -233,7 +236,7 @@ pub(crate) async fn stale_tokens<R: Rig>() -> Checked {
             .iter()
             .any(|one| one.delivery.token.number() == number && one.id != acked);
         if same && queue.capabilities().acks_in_order {
-            // A position in a log is the same number in each assignment, and means the same message.
+            // A log position has the same number in every assignment, and refers to the same message.
             continue;
         }
         let _ = second
@@ -256,7 +259,7 @@ pub(crate) async fn nacked<R: Rig>() -> Checked {
     let mut taken = first.take_ids(&["m-1", "m-2", "m-3"]).await?;
     let one = pick(&mut taken, "m-1")?;
     let two = pick(&mut taken, "m-2")?;
-    // In one call with an ack of what is behind them.
+    // Nack both in the same call that acks a later message.
     let three = pick(&mut taken, "m-3")?;
     let dispositions = vec![
         (one.delivery.token, NACK),
@@ -278,7 +281,11 @@ pub(crate) async fn nacked<R: Rig>() -> Checked {
     second.settle_all(again, Disposition::Ack).await?;
     let rest = drain(&mut second).await?;
     if !queue.capabilities().acks_in_order {
-        ensure!(rest.is_empty(), "{:?} was acked and came again", ids(&rest));
+        ensure!(
+            rest.is_empty(),
+            "{:?} was acked but was redelivered",
+            ids(&rest)
+        );
     }
     second.settle_all(rest, Disposition::Ack).await?;
     drop(second);
@@ -296,18 +303,22 @@ pub(crate) async fn nacked_with_delay<R: Rig>() -> Checked {
     opened
         .settle_all([one], Disposition::Nack { delay: Some(delay) })
         .await?;
-    // Others pass meanwhile.
+    // Other messages are delivered during the delay.
     queue.rig.publish(&orders(["m-2"])).await?;
     let next = opened.next().await?;
-    ensure_eq!(next.id.as_str(), "m-2", "what comes while `m-1` waits");
+    ensure_eq!(
+        next.id.as_str(),
+        "m-2",
+        "the delivery while `m-1` is delayed"
+    );
     opened.ack(next).await?;
     let again = opened.next().await?;
     let waited = before.elapsed();
-    ensure_eq!(again.id.as_str(), "m-1", "what comes after the delay");
+    ensure_eq!(again.id.as_str(), "m-1", "the delivery after the delay");
     // Allows for the resolution of the broker's clock.
     ensure!(
         waited + Duration::from_millis(50) >= delay,
-        "`m-1` came after {waited:?}, and the delay was {delay:?}"
+        "`m-1` was redelivered after {waited:?}, but the delay was {delay:?}"
     );
     opened.ack(again).await?;
     drop(opened);
@@ -324,15 +335,21 @@ pub(crate) async fn counted<R: Rig>() -> Checked {
         let count = one.delivery.earlier_deliveries;
         match expected {
             0 => {
-                ensure_eq!(count, Some(0), "earlier deliveries at the first one");
+                ensure_eq!(count, Some(0), "`earlier_deliveries` of the first delivery");
                 ensure!(
                     !one.delivery.redelivered,
-                    "the first delivery is called a repetition"
+                    "the first delivery is marked as redelivered"
                 );
             }
             _ => {
-                ensure!(count > last, "{count:?} earlier deliveries after {last:?}");
-                ensure!(one.delivery.redelivered, "a repetition is not called one");
+                ensure!(
+                    count > last,
+                    "`earlier_deliveries` did not increase: {count:?} after {last:?}"
+                );
+                ensure!(
+                    one.delivery.redelivered,
+                    "a redelivery is not marked as redelivered"
+                );
             }
         }
         last = count;
@@ -351,15 +368,17 @@ pub(crate) async fn within_the_prefetch<R: Rig>() -> Checked {
     queue.rig.publish(&orders(all)).await?;
     let mut opened = queue.open(4).await?;
     let mut taken = opened.take(4).await?;
-    ensure_silent(&mut opened, "four of a prefetch of four are unsettled").await?;
+    ensure_silent(&mut opened, "the prefetch of four is used up").await?;
     // Each settle makes room for one.
     for settled in 1..=8 {
         let one = taken.remove(0);
         opened.ack(one).await?;
         let next = opened.next().await;
-        taken.push(next.map_err(|error| format!("{settled} of four were settled: {error}"))?);
+        taken.push(
+            next.map_err(|error| format!("after {settled} acks with a prefetch of four: {error}"))?,
+        );
     }
-    ensure_silent(&mut opened, "all are delivered").await?;
+    ensure_silent(&mut opened, "all messages were already delivered").await?;
     opened.settle_all(taken, Disposition::Ack).await?;
     drop(opened);
     queue.ensure_empty().await
@@ -384,12 +403,12 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
         while !missing.is_empty() {
             ensure!(
                 deadline.has_time_left(),
-                "{} of {MESSAGES} messages do not come, the first is {:?}: dropping `next` lost them",
+                "{} of {MESSAGES} messages never arrived, starting with {:?}: dropping `next` lost them",
                 missing.len(),
                 missing.first()
             );
             waits += 1;
-            // Asked once, or for about as long as a delivery takes.
+            // Poll either once, or for about as long as a delivery takes.
             let next = match waits % 4 {
                 0 => {
                     let wait = Duration::from_millis(waits % 20);
@@ -398,7 +417,11 @@ pub(crate) async fn dropped_waits<R: Rig>() -> Checked {
                 _ => opened.next_at_once()?,
             };
             if let Some(taken) = next {
-                ensure!(missing.remove(&taken.id), "`{}` came twice", taken.id);
+                ensure!(
+                    missing.remove(&taken.id),
+                    "`{}` was delivered twice",
+                    taken.id
+                );
                 opened.ack(taken).await?;
             } else {
                 tokio::task::yield_now().await;
@@ -419,7 +442,7 @@ pub(crate) async fn stopped<R: Rig>() -> Checked {
     let taken = opened.take(2).await?;
     opened.stop().await?;
     opened.stop().await?;
-    ensure_silent(&mut opened, "it was stopped").await?;
+    ensure_silent(&mut opened, "the assignment was stopped").await?;
     let done: Vec<String> = taken.iter().map(|one| one.id.clone()).collect();
     opened.settle_all(taken, Disposition::Ack).await?;
     drop(opened);
@@ -428,7 +451,7 @@ pub(crate) async fn stopped<R: Rig>() -> Checked {
     let rest = next.take(4).await?;
     ensure!(
         rest.iter().all(|one| !done.contains(&one.id)),
-        "{done:?} were acked after the stop, and this comes: {:?}",
+        "{done:?} were acked after the stop, but these were delivered: {:?}",
         ids(&rest)
     );
     next.settle_all(rest, Disposition::Ack).await?;
@@ -441,26 +464,34 @@ pub(crate) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
     let lease = queue
         .capabilities()
         .lease
-        .ok_or("the source states no lease")?;
+        .ok_or("the source declares no lease")?;
     queue.rig.publish(&[order("m-1")]).await?;
     let mut first = queue.open(1).await?;
     let one = first.next().await?;
     let mut second = queue.open(1).await?;
-    // Nobody polls the first one meanwhile, as when all places of the prefetch are taken.
+    // The first assignment is not polled in the meantime, as when its prefetch is used up.
     if let Some(taken) = second.next_within(lease * 3).await? {
-        return Err(format!("`{}` is in flight, and was given to another one", taken.id).into());
+        return Err(format!(
+            "`{}` is in flight, but was delivered to another consumer",
+            taken.id
+        )
+        .into());
     }
     first.ack(one).await?;
     drop(first);
-    ensure_silent(&mut second, "it was acked").await?;
+    ensure_silent(&mut second, "the message was acked").await?;
 
-    // What nobody holds any more comes again.
+    // The message of a dropped assignment is redelivered.
     queue.rig.publish(&[order("m-2")]).await?;
     let one = second.next().await?;
     drop((one, second));
     let mut third = queue.open(1).await?;
     let again = third.next().await?;
-    ensure_eq!(again.id.as_str(), "m-2", "what was left behind");
+    ensure_eq!(
+        again.id.as_str(),
+        "m-2",
+        "the redelivery after an assignment was dropped"
+    );
     third.ack(again).await?;
     drop(third);
     queue.ensure_empty().await

@@ -1,7 +1,6 @@
 //! The list of cases, from which both the enum and each adapter's tests are generated.
 
-/// Gives the list to another macro: `Variant test_name "what it proves";` for each case, in two groups, after the
-/// arguments in brackets.
+/// Passes the list to another macro: the arguments in brackets, then two groups of `Variant test_name "description";`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_cases {
@@ -9,98 +8,100 @@ macro_rules! __conformance_cases {
         $($then)+! { [$($arguments)*]
             quick {
                 Unchanged what_is_published_arrives_unchanged
-                    "Payload, headers, type and id arrive as the producer made them.";
+                    "The payload, headers, type and id arrive unchanged.";
                 Unsettled what_was_not_settled_comes_again
-                    "Only an ack takes a message away; what an assignment left unsettled is delivered by the next one (K14).";
+                    "Only an ack removes a message. The next assignment receives the unsettled messages.";
                 AnyOrder acks_in_any_order_settle_what_they_name
-                    "Acks come alone and in groups, in no order, and settle nothing else.";
+                    "Single and batched acks, in any order, settle only their own deliveries.";
                 SettledOnce a_delivery_is_settled_once
-                    "A second settle of a token, or a token that was never given out, settles nothing.";
+                    "Settling a token twice, or a token that was never issued, affects no other delivery.";
                 StaleTokens tokens_of_an_ended_assignment_settle_nothing_in_the_next
-                    "A token is void with its assignment.";
+                    "The tokens of an ended assignment settle nothing in the next one.";
                 Nacked what_is_handed_back_comes_again
-                    "A hand-back never loses a message.";
+                    "A nacked message is redelivered.";
                 Delayed what_is_handed_back_with_a_delay_comes_again_after_it
-                    "A native delay is kept, and others pass meanwhile.";
+                    "A message that is nacked with a delay is redelivered after it, without blocking others.";
                 Counted deliveries_are_counted
-                    "The broker's counter begins at 0 and grows with each delivery.";
+                    "The broker's count of earlier deliveries starts at 0 and increases with each delivery.";
                 Prefetch no_more_than_the_prefetch_is_unsettled
-                    "An assignment delivers as many as were asked for, and one more for each that is settled.";
+                    "An assignment delivers up to its prefetch, and then one more message per settled delivery.";
                 DroppedWaits a_dropped_wait_for_a_delivery_loses_none
-                    "`Deliveries::next` can be dropped at every await point.";
+                    "`Deliveries::next` is cancel safe.";
                 Stopped what_was_taken_before_a_stop_can_still_be_settled
-                    "After `Deliveries::stop` nothing new comes, and what was taken is settled as before.";
+                    "`Deliveries::stop` ends new deliveries, but earlier ones can still be settled.";
                 AckAfterCommit an_ack_comes_after_the_commit
                     "Each message is settled once, after its commit.";
                 LostAck a_lost_ack_bills_once
-                    "An ack that is lost with its connection brings a duplicate.";
+                    "An ack that is lost with its connection causes a redelivery, which is skipped as a duplicate.";
                 Killed a_process_killed_at_each_fail_point_bills_once
-                    "A process dies by SIGKILL at each fail point of the path.";
+                    "Each message takes effect once when a process is killed with SIGKILL at each fail point.";
                 Retried a_failed_message_is_tried_again_while_others_pass
-                    "A failure is handed back with a delay, or delayed in memory; completions are out of order.";
+                    "A failed message is retried after a delay, while later messages complete.";
                 Poison poison_among_good_messages_becomes_a_dead_letter
-                    "What can never be handled is dead-lettered and acked; the others pass.";
+                    "Messages that always fail are dead-lettered and acked, and the others are processed.";
                 BackPressure a_busy_inbox_takes_no_more_than_its_prefetch
-                    "With slow handlers no more is taken than the builder says.";
+                    "An inbox with slow handlers receives no more messages than its prefetch.";
                 GracefulShutdown a_shutdown_with_grace_finishes_what_runs
-                    "What runs is finished and acked, the rest handed back at once.";
+                    "A graceful shutdown finishes and acks running handlers, and nacks the other messages.";
                 ImmediateShutdown a_shutdown_without_grace_loses_nothing
-                    "What runs is rolled back and handed back with the rest.";
+                    "A shutdown with a zero timeout rolls back running handlers and loses no message.";
                 Cut acks_for_a_cut_connection_are_void
-                    "The connection breaks while a handler runs; its ack is stale, the redelivery a duplicate.";
+                    "A message takes effect once when the connection breaks while its handler runs.";
                 FanOut every_consumer_bills_once
-                    "A delivery for two consumers, one of which fails, is acked once when both are done (K16).";
+                    "A delivery for two consumers, one of which fails at first, is acked once both have finished.";
                 OddIds odd_ids_are_kept_apart_and_missing_ones_bill_nothing
-                    "Ids are compared byte by byte; a message without one is dead-lettered, or refused if its sender waits.";
+                    "Ids are compared as bytes. A message without one is dead-lettered, or rejected if its sender \
+                     waits.";
             }
             slow {
                 Lease what_is_in_flight_is_kept_beyond_its_lease
-                    "The adapter extends what is unsettled, and nothing that is left behind.";
+                    "The adapter extends the leases of unsettled deliveries until their assignment is dropped.";
                 SuddenEnd a_sudden_end_at_each_fail_point_bills_once
-                    "Everything of an inbox is dropped at each fail point of the path, and nothing is settled by that.";
+                    "Each message takes effect once when the inbox's tasks are dropped at each fail point.";
                 Processes processes_share_a_queue_while_one_dies
-                    "Two processes share a queue, one is killed, another one joins.";
+                    "Two processes share a queue. One is killed, and another one joins.";
                 FourProcesses four_processes_share_a_queue_while_one_dies
-                    "Four do, and each has a part of the load.";
+                    "Four processes share a queue while one is replaced, and each handles part of the load.";
                 Window what_takes_longer_than_the_settle_window_bills_once
-                    "The broker takes a delivery away while its handler runs.";
+                    "A message takes effect once when the broker revokes its delivery while the handler runs.";
                 Restart after_a_restart_of_the_broker_the_inbox_goes_on
-                    "The broker stops and starts again.";
+                    "The inbox recovers after the broker is stopped and restarted.";
                 Crash after_a_crash_of_the_broker_the_inbox_goes_on
-                    "The broker is killed and starts again.";
+                    "The inbox recovers after the broker is killed and restarted.";
                 Paused a_source_is_opened_again_after_a_pause
                     "Pausing a consumer stops its source, and resuming it opens the same source again.";
                 TwoInboxes two_inboxes_share_a_queue
-                    "Two inboxes consume one queue whose producer repeats itself.";
+                    "Two inboxes consume one queue that contains duplicates.";
                 TenThousand ten_thousand_messages_with_duplicates_bill_each_once
-                    "10,000 messages, 30 % of them duplicates.";
+                    "Each message takes effect once in a backlog of 10,000, of which 30% are duplicates.";
             }
         }
     };
 }
 
-/// Makes one test of each [`Case`](crate::Case), for a type that is a
-/// [`Rig`](crate::Rig). One suite to a module.
+/// Generates one test per [`Case`](crate::Case) for a type that implements [`Rig`](crate::Rig).
 ///
-/// The cases that restart the broker, wait for a deadline or run many inboxes or messages are in a submodule `slow`,
-/// so `cargo test -- --skip slow::` leaves them out.
+/// Call it at most once per module. Cases that restart the broker, wait for a deadline, or run many inboxes or messages
+/// are placed in a submodule named `slow`. Skip them with `cargo test -- --skip slow::`.
 ///
-/// Besides them there are `which_cases_apply`, which says on the standard error which do not and why, and
-/// `consumer_process`, which other tests start in processes of their own.
+/// The macro generates two more tests:
 ///
-/// See the [example](crate).
+/// - `which_cases_apply` prints each case to standard error, with the reason if it does not apply.
+/// - `consumer_process` is the entry point for the child processes that some cases start.
+///
+/// See the [crate documentation](crate) for an example.
 #[macro_export]
 macro_rules! suite {
     ($rig:ty) => {
         $crate::__conformance_cases! { [$crate::__conformance_tests] $rig }
 
-        /// Which cases there are, which of them do not apply, and why.
+        /// Lists the cases, with the reason for each one that does not apply.
         #[test]
         fn which_cases_apply() {
             $crate::list_cases::<$rig>();
         }
 
-        /// Started by others in a process of its own; by itself it does nothing.
+        /// The entry point for child processes. It does nothing in a normal test run.
         #[test]
         fn consumer_process() {
             $crate::consumer_process::<$rig>();
@@ -136,13 +137,13 @@ macro_rules! __conformance_tests {
     };
 }
 
-/// The list of cases as an enum.
+/// Generates the `Case` enum from the list.
 macro_rules! case_enum {
     ([] quick { $($quick:tt)+ } slow { $($slow:tt)+ }) => {
         case_enum! { $($quick)+ $($slow)+ }
     };
     ($($case:ident $name:ident $doc:literal;)+) => {
-        /// A case of the suite.
+        /// A test case in the conformance suite.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Case {
@@ -150,10 +151,10 @@ macro_rules! case_enum {
         }
 
         impl Case {
-            /// Every case.
+            /// All cases.
             pub const ALL: &[Self] = &[$(Self::$case),+];
 
-            /// The name of its test.
+            /// Returns the name of the case's generated test.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {

@@ -29,7 +29,7 @@ pub(crate) async fn lost_ack<R: Rig>() -> Checked {
     let running = Running::start(inbox(&app.ledger.pool, lossy, &app.probe)).await?;
     let again = async || Ok(record.acks().iter().any(|(id, _)| id == "m-1"));
     app.queue
-        .eventually("an ack of `m-1` that arrives", again)
+        .eventually("a successful ack of `m-1`", again)
         .await?;
     app.until_each_acked(&record, &ids).await?;
     app.stop(running).await?;
@@ -37,12 +37,12 @@ pub(crate) async fn lost_ack<R: Rig>() -> Checked {
     ensure_eq!(app.probe.entered("m-1"), 1, "runs of the handler");
     ensure!(
         record.deliveries("m-1") >= 2,
-        "its ack was lost, and it did not come again"
+        "the ack of `m-1` was lost, but the message was not redelivered"
     );
     app.ensure_billed_once(ids).await
 }
 
-/// A message's rows after a crash at this fail point.
+/// Returns the number of rows that a message should have after a crash at this fail point.
 fn rows_after(point: FailPoint) -> i64 {
     i64::from(matches!(
         point,
@@ -50,7 +50,7 @@ fn rows_after(point: FailPoint) -> i64 {
     ))
 }
 
-/// Runs a check for all fail points at once, each on its own queue: most of the time is spent waiting for redelivery.
+/// Checks all fail points concurrently, each on its own queue, because most of the time is spent waiting.
 async fn at_each_fail_point<F: Future<Output = Checked>>(
     check: impl Fn(FailPoint) -> F,
 ) -> Checked {
@@ -65,7 +65,7 @@ pub(crate) async fn sudden_end<R: Rig>() -> Checked {
     at_each_fail_point(end_at::<R>).await
 }
 
-/// An inbox whose tasks, connections and assignment are gone at once when it reaches the fail point.
+/// Drops an inbox's tasks, connections and assignment when it reaches the fail point.
 async fn end_at<R: Rig>(point: FailPoint) -> Checked {
     let app = Fixture::<R>::new(Setup::Shared).await?;
     let ids = ["m-1", "m-2", "m-3"];
@@ -109,12 +109,12 @@ async fn end_at<R: Rig>(point: FailPoint) -> Checked {
     drop(gone);
     ensure!(
         waiting.is_some_and(|reached| reached.is_ok()) && is_running,
-        "the inbox did not come to this fail point"
+        "the inbox did not reach this fail point"
     );
     ensure_eq!(
         app.ledger.rows_of("m-1").await?,
         rows_after(point),
-        "rows at the end"
+        "rows after the crash"
     );
     app.finish(&ids).await
 }
@@ -138,7 +138,7 @@ async fn killed_at<R: Rig>(entry: &str, point: FailPoint) -> Checked {
     ensure_eq!(
         app.ledger.rows_of("m-1").await?,
         rows_after(point),
-        "rows at the kill"
+        "rows after the kill"
     );
     app.finish(&ids).await
 }
@@ -198,7 +198,7 @@ async fn publish_until_each_bills<R: Rig>(
         }
         ensure!(
             deadline.has_time_left(),
-            "of {} processes {idle} have billed nothing, and {} messages are billed",
+            "of {} processes, {idle} billed nothing, although {} messages were billed",
             running.len(),
             ids.len()
         );
@@ -211,18 +211,18 @@ pub(crate) async fn beyond_the_window<R: Rig>() -> Checked {
     app.publish(ids).await?;
     let (source, record) = app.recorded();
     let running = inbox(&app.ledger.pool, HidesWindow(source), &app.probe);
-    // Room for the second delivery beside what is in flight.
+    // Leave room for the redelivery in addition to the messages in flight.
     let running = Running::start(running.prefetch(4)).await?;
     app.until_entered("slow-1").await?;
     let again = async || Ok(record.deliveries("slow-1") >= 2);
     app.queue
-        .eventually("a second delivery of what takes too long", again)
+        .eventually("a redelivery after the settle window", again)
         .await?;
     app.probe.pass(2);
     app.until_billed(2).await?;
     app.until_each_acked(&record, &ids).await?;
     app.stop(running).await?;
-    // An ack that came too late may have been answered with success, while the next delivery was on its way.
+    // A late ack may have returned `Ok` although the next delivery was already on its way.
     app.finish(&ids).await?;
     ensure_eq!(app.probe.entered("slow-1"), 1, "runs of the handler");
     Ok(())
@@ -233,7 +233,7 @@ pub(crate) async fn cut<R: Rig>() -> Checked {
     let ids = ["slow-1", "m-2", "m-3"];
     app.publish(ids).await?;
     let (source, record) = app.recorded();
-    // Room for a second delivery of each, whichever comes first.
+    // Leave room for a redelivery of each message, in any order.
     let running = inbox(&app.ledger.pool, source, &app.probe).prefetch(2 * ids.len());
     let running = Running::start(running).await?;
     app.until_entered("slow-1").await?;
@@ -241,7 +241,7 @@ pub(crate) async fn cut<R: Rig>() -> Checked {
     // An assignment may outlive its connections.
     let again = async || Ok(record.opened().1 >= 2 || record.deliveries("slow-1") >= 2);
     app.queue
-        .eventually("the source opened again, or a second delivery", again)
+        .eventually("the source to reopen, or a redelivery", again)
         .await?;
     app.probe.pass(2);
     app.until_billed(3).await?;
@@ -264,7 +264,7 @@ pub(crate) async fn broker_ends<R: Rig>(is_graceful: bool) -> Checked {
     } else {
         rig.crash().await?;
     }
-    // The work goes on without the broker.
+    // Handlers keep running without the broker.
     app.probe.pass(1);
     app.until_billed(2).await?;
     rig.start().await?;

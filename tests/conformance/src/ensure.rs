@@ -17,7 +17,7 @@ macro_rules! ensure_eq {
             (found, expected) => {
                 if found != expected {
                     let what = format!($($text)+);
-                    return Err(format!("{what}: {found:?}, not {expected:?}").into());
+                    return Err(format!("{what}: found {found:?}, expected {expected:?}").into());
                 }
             }
         }

@@ -31,7 +31,7 @@ impl<R: Rig> Fixture<R> {
         Recorded::new(self.queue.rig.source())
     }
 
-    /// An inbox that records what it does.
+    /// Starts an inbox that records its events.
     pub(crate) async fn run(&self) -> Result<(Running, Record), BoxError> {
         let (source, record) = self.recorded();
         let inbox =
@@ -43,22 +43,24 @@ impl<R: Rig> Fixture<R> {
         let what = format!("{messages} acks");
         let acked = async || Ok(record.acks().len() >= messages);
         let all = self.queue.eventually(&what, acked).await;
-        all.map_err(|error| format!("{error}; there are {}", record.acks().len()).into())
+        all.map_err(|error| format!("{error}; found {}", record.acks().len()).into())
     }
 
-    /// Lets ordinary inboxes do what is left, until these messages are billed and the broker has nothing more.
+    /// Runs normal inboxes until these messages are billed and the queue is empty.
     pub(crate) async fn finish(&self, ids: &[&str]) -> Checked {
         let mut deadline = TimeLimit::new(self.queue.timeout());
         loop {
             let (source, record) = self.recorded();
-            // A short window would refuse the start.
+            // A short settle window would fail the startup checks.
             let inbox = inbox(&self.ledger.pool, HidesWindow(source), &self.probe);
             let running = Running::start(inbox).await?;
             self.until_billed(ids.len()).await?;
             // A billed message may still be redelivered.
             tokio::time::sleep(QUIET).await;
             let each = async || Ok(is_all_settled(&record));
-            self.queue.eventually("a verdict on each", each).await?;
+            self.queue
+                .eventually("every delivery to be settled", each)
+                .await?;
             self.stop(running).await?;
             let is_done = R::lacks(Ability::Count).is_some() || self.queue.rig.left().await? == 0;
             if is_done || !deadline.has_time_left() {
@@ -68,7 +70,7 @@ impl<R: Rig> Fixture<R> {
         self.ensure_billed_once(ids.iter().copied()).await
     }
 
-    /// Ends a case that counts its acks. Under load a lease can run out, and then there are more deliveries than messages.
+    /// Ends a case that counts acks. Under load, a lease can expire and cause more deliveries than messages.
     pub(crate) async fn end_load(&self, ids: &[String]) -> Checked {
         let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
         match self.queue.capabilities().lease {
@@ -77,7 +79,7 @@ impl<R: Rig> Fixture<R> {
         }
     }
 
-    /// The broker has nothing left, and exactly these messages were billed, once each.
+    /// Checks that the queue is empty, and that exactly these messages were billed, once each.
     pub(crate) async fn ensure_billed_once(
         &self,
         ids: impl IntoIterator<Item: Into<String>>,
@@ -97,14 +99,16 @@ impl<R: Rig> Fixture<R> {
         ids: &[impl AsRef<str>],
     ) -> Checked {
         if self.queue.capabilities().peer != Peer::Broker {
-            // An ack counts only if the sender was there to hear it.
+            // An ack counts only if the sender was still connected to receive it.
             return self.queue.ensure_empty().await;
         }
         let acked = async || {
             let events = record.events();
             Ok(ids.iter().all(|id| is_last_acked(&events, id.as_ref())))
         };
-        self.queue.eventually("acks of all", acked).await
+        self.queue
+            .eventually("an ack of every message", acked)
+            .await
     }
 
     pub(crate) async fn until_billed(&self, messages: usize) -> Checked {
@@ -117,7 +121,7 @@ impl<R: Rig> Fixture<R> {
     pub(crate) async fn until_entered(&self, id: &str) -> Checked {
         let entered = async || Ok(self.probe.entered(id) > 0);
         self.queue
-            .eventually(&format!("`{id}` in its handler"), entered)
+            .eventually(&format!("the handler to start on `{id}`"), entered)
             .await
     }
 
@@ -129,14 +133,12 @@ impl<R: Rig> Fixture<R> {
     }
 }
 
-/// Whether there is a disposition on every delivery.
 fn is_all_settled(record: &Record) -> bool {
     let dispositions = record.acks().len() + record.nacks();
     let is_delivery = |event: &&Event| matches!(event, Event::Delivered { .. });
     dispositions >= record.events().iter().filter(is_delivery).count()
 }
 
-/// The last delivery of it was acked.
 fn is_last_acked(events: &[Event], id: &str) -> bool {
     let last = |wanted: &dyn Fn(&Event) -> bool| events.iter().rposition(wanted);
     let delivered = last(&|event| matches!(event, Event::Delivered { id: of, .. } if of == id));

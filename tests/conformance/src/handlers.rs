@@ -22,7 +22,7 @@ const ATTEMPTS: u32 = 4;
 /// Longer than any restart of a broker, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
-/// Records the handler's calls and releases slow messages. A message's id selects the behaviour: see [`Bill`].
+/// Records the handler's calls and releases slow messages. A message's id selects the behavior: see [`Bill`].
 #[derive(Debug, Clone)]
 pub(crate) struct Probe(Arc<State>);
 
@@ -40,14 +40,14 @@ impl Probe {
         }))
     }
 
-    /// How often a handler of `billing` was called with the message.
+    /// Returns how many times the `billing` handler was called with the message.
     pub(crate) fn entered(&self, id: &str) -> usize {
         let entered = self.0.entered.lock();
         let entered = entered.unwrap_or_else(PoisonError::into_inner);
         entered.iter().filter(|entered| *entered == id).count()
     }
 
-    /// Lets so many slow messages pass.
+    /// Lets this number of slow messages finish.
     pub(crate) fn pass(&self, messages: usize) {
         self.0.permits.add_permits(messages);
     }
@@ -69,8 +69,8 @@ pub(crate) fn orders<I: Into<String>>(ids: impl IntoIterator<Item = I>) -> Vec<E
     ids.into_iter().map(order).collect()
 }
 
-/// The handler of all cases: one row, and the amount added to the account. `slow-..` then waits to be let through,
-/// `later-..` fails the first time, `poison-..` every time.
+/// Inserts one row and adds the amount to the account. Then a `slow-..` message waits for the probe, a `later-..`
+/// message fails on its first attempt, and a `poison-..` message always fails.
 #[derive(Debug)]
 struct Bill(Probe);
 
@@ -119,7 +119,7 @@ impl Handler for Bill {
     }
 }
 
-/// Another consumer of the same messages: `torn-..` fails the first time.
+/// A second consumer of the same messages. A `torn-..` message fails on its first attempt.
 #[derive(Debug)]
 struct Notify;
 
@@ -210,14 +210,14 @@ async fn bill(
     Ok(())
 }
 
-/// Its handlers see the ids as they were published, also those of a sender.
+/// The shared id space lets handlers see ids exactly as published, even if the peer is a sender.
 pub(crate) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxBuilder<Sqlite> {
     Inbox::builder(pool.clone())
         .source("orders", source)
         .shared_id_space(["orders"])
 }
 
-/// The inbox of a case: consumer `billing`, one message in a transaction.
+/// Builds a case's inbox, with the consumer `billing` and one message per transaction.
 pub(crate) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
     without_handlers(pool, source)
         .register(Bill(probe.clone()))
@@ -230,7 +230,6 @@ pub(crate) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> In
         )
 }
 
-/// The same with the consumer `notifications` besides.
 pub(crate) fn with_notifications(inbox: InboxBuilder<Sqlite>) -> InboxBuilder<Sqlite> {
     inbox.register(Notify)
 }
@@ -252,7 +251,6 @@ impl Running {
         Ok(Self { stop, task })
     }
 
-    /// Stops it and waits for its end.
     pub(crate) async fn stop(self, timeout: Duration) -> Result<ShutdownReport, BoxError> {
         drop(self.stop);
         match TimeLimit::new(timeout).wait_for(self.task).await {

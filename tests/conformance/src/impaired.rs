@@ -83,7 +83,7 @@ impl Deliveries for LosesAckDeliveries {
         let next = tokio::select! {
             biased;
             () = self.lost.disconnect.notified() => {
-                return Err(SourceError::new("the connection broke with an ack on its way"));
+                return Err(SourceError::new("the connection broke during an ack"));
             }
             next = self.deliveries.next() => next?,
         };

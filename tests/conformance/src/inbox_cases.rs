@@ -1,4 +1,4 @@
-//! Cases with a whole inbox on a healthy broker: retries, dead letters, back-pressure, shutdown, load.
+//! Cases with a whole inbox on a healthy broker: retries, dead letters, backpressure, shutdown, load.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(crate) async fn ack_after_commit<R: Rig>() -> Checked {
             .position(|event| matches!(event, Event::Settling(of) if of.contains(id)));
         ensure!(
             committed.is_some() && committed < asked,
-            "`{id}`: the commit is event {committed:?}, its ack event {asked:?}"
+            "`{id}` must commit before its ack, but the commit is event {committed:?} and the ack is event {asked:?}"
         );
         let settles = events
             .iter()
@@ -56,7 +56,7 @@ pub(crate) async fn retried<R: Rig>() -> Checked {
         ensure_eq!(app.probe.entered(id), 2, "runs of `{id}`");
     }
     if app.queue.capabilities().max_delay.is_none() {
-        ensure_eq!(record.nacks(), 0, "hand-backs to a broker without delays");
+        ensure_eq!(record.nacks(), 0, "nacks to a broker without delays");
     }
     app.ensure_billed_once(ids).await
 }
@@ -74,7 +74,7 @@ pub(crate) async fn poison<R: Rig>() -> Checked {
     let all =
         async || Ok(record.acks().len() >= messages.len() && record.deliveries("poison-2") > 0);
     app.queue
-        .eventually("acks of good and bad ones", all)
+        .eventually("acks of both good and poison messages", all)
         .await?;
     let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
     app.queue.eventually("the dead letters", kept).await?;
@@ -122,7 +122,7 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
     };
     let running = inbox(&app.ledger.pool, source, &app.probe);
     let running = Running::start(running.prefetch(8).shutdown_timeout(grace)).await?;
-    // One is done, another one in flight, the others wait.
+    // One message has finished, one is in flight, and the others are waiting.
     app.probe.pass(1);
     app.until_acked(&record, 1).await?;
     let in_flight = async || {
@@ -130,7 +130,7 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
         Ok(entered.count() >= 2)
     };
     app.queue
-        .eventually("a second one in its handler", in_flight)
+        .eventually("the handler to start on a second message", in_flight)
         .await?;
     let stopping = tokio::spawn(running.stop(app.queue.timeout()));
     if is_graceful {
@@ -139,7 +139,7 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
     }
     let stopped = stopping.await??;
     let done = if is_graceful { 2 } else { 1 };
-    ensure_eq!(stopped.aborted, 2 - done, "handlers that were cut off");
+    ensure_eq!(stopped.aborted, 2 - done, "aborted handlers");
     ensure_eq!(
         app.ledger.rows().await?,
         i64::try_from(done)?,
@@ -199,7 +199,7 @@ pub(crate) async fn odd_ids<R: Rig>() -> Checked {
     if app.queue.capabilities().peer == Peer::Broker {
         let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
         app.queue
-            .eventually("dead letters of what has no id", kept)
+            .eventually("dead letters for the messages without an id", kept)
             .await?;
         app.until_billed(odd.len()).await?;
         app.until_acked(&record, messages.len()).await?;
@@ -212,11 +212,15 @@ pub(crate) async fn odd_ids<R: Rig>() -> Checked {
     } else {
         app.queue.ensure_empty().await?;
         app.stop(running).await?;
-        ensure_eq!(app.queue.rig.refused(), 3, "refusals of what has no id");
+        ensure_eq!(
+            app.queue.rig.refused(),
+            3,
+            "rejected messages without an id"
+        );
         ensure_eq!(
             app.ledger.unfinished().await?,
             0,
-            "rows of what was refused"
+            "rows for the rejected messages"
         );
     }
     app.ensure_billed_once(odd).await
@@ -237,7 +241,7 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
             .iter()
             .any(|it| matches!(it, Event::Stopped)))
     };
-    app.queue.eventually("the source stopped", stopped).await?;
+    app.queue.eventually("the source to stop", stopped).await?;
     app.publish(during).await?;
     tokio::time::sleep(QUIET).await;
     ensure_eq!(app.ledger.rows().await?, 5, "rows during the pause");
@@ -253,7 +257,7 @@ pub(crate) async fn two_inboxes<R: Rig>() -> Checked {
     let (one, first) = app.run().await?;
     let (other, second) = app.run().await?;
     app.publish(&ids).await?;
-    // The producer repeats itself.
+    // The producer sends duplicates.
     app.publish(ids[50..150].to_vec()).await?;
     app.until_billed(ids.len()).await?;
     let all = async || Ok(first.acks().len() + second.acks().len() >= ids.len() + 100);
@@ -286,7 +290,7 @@ pub(crate) async fn ten_thousand<R: Rig>() -> Checked {
         let more = async || Ok(record.acks().len() > before);
         let what = format!("another ack after {before} of {ALL}");
         app.queue.eventually(&what, more).await?;
-        // Counting copies the record, so it is done seldom.
+        // Counting copies all acks, so do it rarely.
         tokio::time::sleep(Duration::from_millis(250)).await;
         acks = record.acks().len();
     }

@@ -66,7 +66,7 @@ impl Ledger {
         Ok(rows.bind(id).fetch_one(&self.pool).await?)
     }
 
-    /// Rows about messages that are not processed: dead, waiting, or failed.
+    /// Counts the rows for unprocessed messages: dead letters, waiting messages and failed attempts.
     pub(crate) async fn unfinished(&self) -> Result<i64, BoxError> {
         let sql = "SELECT (SELECT count(*) FROM inbox_dead_letters) + (SELECT count(*) FROM inbox_messages) \
                    + (SELECT count(*) FROM inbox_attempts)";
@@ -85,7 +85,7 @@ impl Ledger {
         Ok(sqlx::query_scalar(sql).fetch_all(&self.pool).await?)
     }
 
-    /// Each of these messages, and nothing else, was billed, once, by this consumer.
+    /// Checks that this consumer billed exactly these messages, once each.
     pub(crate) async fn ensure_billed_by(
         &self,
         consumer: &str,
@@ -109,7 +109,7 @@ impl Ledger {
             .await?;
         let balance = self.number("SELECT sum(balance) FROM accounts").await?;
         if sum != balance {
-            return Err(format!("the rows sum up to {sum}, and the balance is {balance}").into());
+            return Err(format!("the rows add up to {sum}, but the balance is {balance}").into());
         }
         Ok(())
     }
@@ -143,11 +143,11 @@ fn difference(found: &BTreeMap<String, i64>, expected: &BTreeMap<String, i64>) -
     let wrong = found.iter().find(|(id, n)| expected.get(*id) != Some(n));
     wrong.map(|(id, n)| match expected.get(id) {
         Some(_) => format!("{id:?} {n} times"),
-        None => format!("{id:?}, which it must not"),
+        None => format!("{id:?}, which was not expected"),
     })
 }
 
-/// As the documentation of the inbox advises: WAL, `synchronous = FULL`.
+/// Uses the recommended settings: WAL, and the default `synchronous = FULL`.
 pub(crate) async fn open(file: &Path) -> Result<SqlitePool, sqlx::Error> {
     let options = SqliteConnectOptions::new()
         .filename(file)

@@ -1,13 +1,13 @@
 //! The conformance suite for broker adapters of [`inbox_runtime`].
 //!
-//! Add this crate as a dev-dependency, implement [`Rig`] for your broker, and call [`suite!`], which generates one test for
-//! each [`Case`]. The rig creates a queue, publishes to it, and can disrupt the broker. Handlers write to a SQLite file, so
-//! only the broker has to run. The cases check the rows that the handlers wrote, the order of events, and what is left in
-//! the queue.
+//! Add this crate as a dev-dependency, implement [`Rig`] for your broker, and call [`suite!`], which generates one test
+//! for each [`Case`]. The rig creates a queue, publishes to it, and can disrupt the broker. Handlers write to a SQLite
+//! file, so only the broker has to run. The cases check the rows that the handlers wrote, the order of events, and the
+//! messages left in the queue.
 //!
-//! A case that does not apply to a broker, such as restarting an in-process one, prints the reason to standard error. The
-//! generated test `which_cases_apply` lists all such cases. [`run_all`] runs the suite without a test harness, and
-//! [`recorded`] records deliveries and acks for tests of your own.
+//! A case that does not apply to a broker, such as restarting an in-process one, prints the reason to standard error.
+//! The generated test `which_cases_apply` lists all such cases. [`run_all`] runs the suite without a test harness, and
+//! [`recorded`] records deliveries and acks for your own tests.
 //!
 //! [`Source`](inbox_runtime::adapter::Source) documents the contract of an adapter.
 //!
@@ -23,7 +23,10 @@
 //!
 //! use async_trait::async_trait;
 //! use inbox_conformance::{Ability, Case, Outcome, Rig, Setup, run, suite};
-//! use inbox_runtime::adapter::{Assignment, Capabilities, Deliveries, Delivery, Settle, SettleError, SettleToken, Source, SourceError, Disposition};
+//! use inbox_runtime::adapter::{
+//!     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, Source,
+//!     SourceError,
+//! };
 //! use inbox_runtime::brokers::IdSource;
 //! use inbox_runtime::{BoxError, Envelope};
 //! use tokio::sync::watch;
@@ -62,7 +65,7 @@
 //!     }
 //! }
 //!
-//! /// An assignment: what it was given and has not settled, by the numbers of its tokens.
+//! /// One assignment, with its unsettled messages by token number.
 //! struct Subscription {
 //!     broker: Tiny,
 //!     prefetch: usize,
@@ -70,11 +73,11 @@
 //!     stopped: AtomicBool,
 //! }
 //!
-//! /// Of the whole process, so that no number means anything to another assignment.
+//! /// Shared by the whole process, so that a token is never valid in another assignment.
 //! static TOKENS: AtomicU64 = AtomicU64::new(0);
 //!
 //! impl Subscription {
-//!     /// Takes and notes in one step: nothing is lost with a future that waits.
+//!     /// Takes a message and records it without awaiting, which keeps `next` cancel safe.
 //!     fn take(&self) -> Option<Delivery> {
 //!         let mut in_flight = self.in_flight.lock().unwrap();
 //!         if in_flight.len() == self.prefetch {
@@ -96,7 +99,7 @@
 //!     }
 //! }
 //!
-//! /// What was not settled comes again.
+//! /// Requeues the unsettled messages.
 //! impl Drop for Subscription {
 //!     fn drop(&mut self) {
 //!         for (_, message) in std::mem::take(&mut *self.in_flight.lock().unwrap()).into_iter().rev() {
@@ -139,7 +142,7 @@
 //!     }
 //! }
 //!
-//! /// A queue of one case.
+//! /// The queue for one test case.
 //! struct TinyRig(Tiny);
 //!
 //! #[async_trait]
@@ -149,8 +152,8 @@
 //!     fn lacks(ability: Ability) -> Option<&'static str> {
 //!         match ability {
 //!             Ability::Count => None,
-//!             Ability::ShortWindow => Some("the broker waits for a settle for ever"),
-//!             _ => Some("the broker lives in the process, without connections"),
+//!             Ability::ShortWindow => Some("the broker has no ack deadline"),
+//!             _ => Some("the broker runs in-process and has no connections"),
 //!         }
 //!     }
 //!
@@ -174,14 +177,14 @@
 //!     }
 //! }
 //!
-//! // One test of each case, where the adapter's tests are.
+//! // In the adapter's tests, this generates one test per case.
 //! mod tiny {
 //!     use super::*;
 //!     suite!(TinyRig);
 //! }
 //!
 //! fn main() {
-//!     // The same by hand, without the cases that take longest.
+//!     // Cases can also run without a test harness. This skips the slowest ones.
 //!     for case in Case::ALL {
 //!         if matches!(case, Case::SuddenEnd | Case::TenThousand) {
 //!             continue;

@@ -1,4 +1,4 @@
-//! A consumer in a process of its own: the test program itself, started once more for this one purpose.
+//! Runs a consumer in a child process, by starting the test binary again.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -17,7 +17,7 @@ const TASK: &str = "INBOX_CONFORMANCE_CONSUMER";
 
 const REACHED: &str = "inbox conformance: reached";
 
-/// The name of the test that the macro makes for it.
+/// The generated test that the child process runs.
 const ENTRY: &str = "consumer_process";
 
 /// Killed on drop.
@@ -28,7 +28,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts the test `consumer_process` of the module `entry` of this program.
+    /// Starts this binary's `consumer_process` test in the module `entry`.
     pub(crate) fn start(
         entry: &str,
         address: &str,
@@ -41,7 +41,7 @@ impl Process {
         let point = point.and_then(|point| FailPoint::ALL.iter().position(|other| *other == point));
         let task = serde_json::json!({
             "address": address,
-            "ledger": ledger.to_str().ok_or("the temporary folder's name is no text")?,
+            "ledger": ledger.to_str().ok_or("the path of the temporary directory is not UTF-8")?,
             "fail point": point,
         });
         let mut child = Command::new(std::env::current_exe()?)
@@ -54,9 +54,12 @@ impl Process {
         Ok(Self { child, output })
     }
 
-    /// Waits until it has come to its fail point, where it stays.
+    /// Waits until the process has reached its fail point, where it blocks.
     pub(crate) async fn until_reached(mut self, timeout: Duration) -> Result<Self, BoxError> {
-        let output = self.output.take().ok_or("its output was read before")?;
+        let output = self
+            .output
+            .take()
+            .ok_or("the process's output was already read")?;
         let reading = tokio::task::spawn_blocking(move || {
             let mut said = Vec::new();
             for line in output.lines().map_while(Result::ok) {
@@ -67,29 +70,28 @@ impl Process {
                 said.push(line);
             }
             Err(format!(
-                "the process ended before it came to its fail point; it said {said:?}. Is there a test `{ENTRY}` in the \
-                 module that runs the suite?"
+                "the process exited before reaching its fail point, with the output {said:?}; check that the module \
+                 that runs the suite has a test `{ENTRY}`"
             ))
         });
         match TimeLimit::new(timeout).wait_for(reading).await {
             Some(read) => read??,
             None => {
                 self.kill()?;
-                return Err(format!(
-                    "the process did not come to its fail point within {timeout:?}"
-                )
-                .into());
+                return Err(
+                    format!("the process did not reach its fail point within {timeout:?}").into(),
+                );
             }
         }
         Ok(self)
     }
 
-    /// As in the ledger's column `process`.
+    /// Returns the value that this process writes to the ledger's `process` column.
     pub(crate) fn id(&self) -> i64 {
         self.child.id().into()
     }
 
-    /// Kills it (SIGKILL where there are signals): nothing of it runs after this.
+    /// Kills the process (with SIGKILL on Unix) and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<(), BoxError> {
         self.child.kill()?;
         self.child.wait()?;
@@ -103,7 +105,7 @@ impl Drop for Process {
     }
 }
 
-/// The child's main function. Returns at once in an ordinary test run.
+/// The child's main function. Returns immediately in an ordinary test run.
 pub(crate) fn consume<R: Rig>() -> Result<(), BoxError> {
     let Ok(task) = std::env::var(TASK) else {
         return Ok(());

@@ -16,10 +16,10 @@ use inbox_runtime::testing::TimeLimit;
 
 use crate::rig::{Ability, Rig, Setup};
 
-/// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The silence that counts as "nothing comes". On a slow machine it may miss a fault, but never invents one.
+/// How long to wait before concluding that no delivery is coming. On a slow machine this may miss a fault, but it never
+/// reports a false one.
 pub(crate) const QUIET: Duration = Duration::from_millis(700);
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl<R: Rig> Queue<R> {
         self.rig.source().capabilities()
     }
 
-    /// How long to wait for what an ended assignment left behind.
+    /// Returns the timeout for a wait, including the time until a dropped assignment's messages are redelivered.
     pub(crate) fn timeout(&self) -> Duration {
         let capabilities = self.capabilities();
         let left_behind = capabilities.lease.or(capabilities.settle_window);
@@ -48,7 +48,7 @@ impl<R: Rig> Queue<R> {
         R::TIMEOUT + left_behind.unwrap_or_default()
     }
 
-    /// Opens the queue; the broker may not be ready at once.
+    /// Opens the queue, retrying while the broker is not ready.
     pub(crate) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
         let source = self.rig.source();
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
@@ -77,14 +77,16 @@ impl<R: Rig> Queue<R> {
         let mut deadline = TimeLimit::new(self.timeout());
         while !holds().await? {
             if !deadline.has_time_left() {
-                return Err(format!("not within {:?}: {what}", self.timeout()).into());
+                return Err(
+                    format!("timed out after {:?} waiting for {what}", self.timeout()).into(),
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Waits until the broker has nothing left, if it can count. Drop all assignments of a broker first.
+    /// Waits until the queue is empty, if the rig can count messages. Drop all assignments first.
     pub(crate) async fn ensure_empty(&self) -> Result<(), BoxError> {
         if R::lacks(Ability::Count).is_some() {
             return Ok(());
@@ -123,7 +125,7 @@ pub(crate) struct Taken {
 }
 
 impl Opened {
-    /// The next delivery, which has to come.
+    /// Returns the next delivery, or an error if none arrives.
     pub(crate) async fn next(&mut self) -> Result<Taken, BoxError> {
         let next = self.deliveries.next();
         let next = TimeLimit::new(self.timeout).wait_for(next).await;
@@ -132,7 +134,7 @@ impl Opened {
         Ok(self.named(delivery))
     }
 
-    /// The next delivery, if one comes within `time`.
+    /// Returns the next delivery, if one arrives within `time`.
     pub(crate) async fn next_within(&mut self, time: Duration) -> Result<Option<Taken>, BoxError> {
         match tokio::time::timeout(time, self.deliveries.next()).await {
             Ok(next) => Ok(next?.map(|delivery| self.named(delivery))),
@@ -140,7 +142,7 @@ impl Opened {
         }
     }
 
-    /// The next delivery, if asking once is enough; the wait is dropped at its first await point.
+    /// Polls for the next delivery once, and then drops the future.
     pub(crate) fn next_at_once(&mut self) -> Result<Option<Taken>, BoxError> {
         match self.deliveries.next().now_or_never() {
             Some(next) => Ok(next?.map(|delivery| self.named(delivery))),
@@ -153,12 +155,12 @@ impl Opened {
         while taken.len() < deliveries {
             let so_far = taken.len();
             let next = self.next().await;
-            taken.push(next.map_err(|error| format!("{so_far} deliveries, then: {error}"))?);
+            taken.push(next.map_err(|error| format!("after {so_far} deliveries: {error}"))?);
         }
         Ok(taken)
     }
 
-    /// Takes until each of these ids has come, whatever comes besides, in the order in which they came first.
+    /// Receives until each of these ids has arrived, and returns all deliveries in order of arrival.
     pub(crate) async fn take_ids(&mut self, ids: &[&str]) -> Result<Vec<Taken>, BoxError> {
         let mut taken: Vec<Taken> = Vec::new();
         loop {
@@ -167,7 +169,7 @@ impl Opened {
                 return Ok(taken);
             };
             let next = self.next().await;
-            taken.push(next.map_err(|error| format!("`{missing}` does not come: {error}"))?);
+            taken.push(next.map_err(|error| format!("`{missing}` did not arrive: {error}"))?);
         }
     }
 
@@ -184,7 +186,7 @@ impl Opened {
     pub(crate) async fn stop(&mut self) -> Result<(), BoxError> {
         let stopping = self.deliveries.stop();
         let stopped = TimeLimit::new(self.timeout).wait_for(stopping).await;
-        Ok(stopped.ok_or_else(|| format!("`stop` did not end within {:?}", self.timeout))?)
+        Ok(stopped.ok_or_else(|| format!("`stop` did not return within {:?}", self.timeout))?)
     }
 
     pub(crate) async fn settle(
@@ -195,14 +197,18 @@ impl Opened {
         let settling = self.settle.settle(dispositions);
         let answers = TimeLimit::new(self.timeout).wait_for(settling).await;
         let answers =
-            answers.ok_or_else(|| format!("`settle` did not answer within {:?}", self.timeout))?;
+            answers.ok_or_else(|| format!("`settle` did not return within {:?}", self.timeout))?;
         if answers.len() != asked {
-            return Err(format!("{} answers to {asked} dispositions", answers.len()).into());
+            return Err(format!(
+                "`settle` returned {} results for {asked} dispositions",
+                answers.len()
+            )
+            .into());
         }
         Ok(answers)
     }
 
-    /// Settles deliveries in one call, each of which has to work.
+    /// Settles deliveries in one call, and returns an error if any of them fails.
     pub(crate) async fn settle_all(
         &self,
         deliveries: impl IntoIterator<Item = Taken>,

@@ -1,4 +1,4 @@
-//! A wrapper that records a source's deliveries and settles.
+//! A source wrapper that records deliveries, acks and nacks for tests.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -14,44 +14,44 @@ use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
 use inbox_runtime::testing::FailPoint;
 
-/// What happened at a source, in order.
+/// An event of a [`Recorded`] source.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Event {
-    /// The runtime tried to open the source; `false` if that failed, or asking its broker before.
+    /// The runtime tried to open the source. The value is `false` if opening it or inspecting its broker failed.
     Opened(bool),
     /// The source has stopped delivering.
     Stopped,
-    /// A delivery was taken.
+    /// The runtime received a delivery.
     Delivered {
-        /// The message.
+        /// The message id.
         id: String,
-        /// The broker's flag.
+        /// Whether the broker marked the delivery as redelivered.
         redelivered: bool,
     },
-    /// The path reached a fail point with a message ([`Record::fail_point_hook`]).
+    /// A message reached a fail point. This is recorded only with [`Record::fail_point_hook`].
     Reached {
         /// The fail point.
         point: FailPoint,
-        /// The message.
+        /// The message id.
         id: String,
     },
-    /// These messages are being settled. The broker may deliver others before it answers.
+    /// The runtime started to settle the messages with these ids. Other deliveries may arrive before that completes.
     Settling(Vec<String>),
     /// A delivery was settled.
     Settled {
-        /// The message.
+        /// The message id.
         id: String,
         /// The requested disposition.
         disposition: Disposition,
-        /// When it was asked.
+        /// The time at which the runtime requested the ack or nack.
         at: Instant,
-        /// Whether it succeeded.
+        /// Whether the ack or nack succeeded.
         done: bool,
     },
 }
 
-/// The events of a [`Recorded`] source; clones share them.
+/// The event log of a [`Recorded`] source. Clones share the same log.
 #[derive(Debug, Clone, Default)]
 pub struct Record(Arc<Mutex<Vec<Event>>>);
 
@@ -64,7 +64,9 @@ impl Record {
         self.lock().push(event);
     }
 
-    /// A hook for [`InboxBuilder::on_fail_point`](inbox_runtime::InboxBuilder::on_fail_point) that writes the fail points down among the other events.
+    /// Returns a hook that records fail points in this log.
+    ///
+    /// Pass it to [`InboxBuilder::on_fail_point`](inbox_runtime::InboxBuilder::on_fail_point).
     pub fn fail_point_hook(&self) -> impl Fn(FailPoint, &str) + Send + Sync + 'static {
         let record = self.clone();
         move |point, id| {
@@ -75,13 +77,13 @@ impl Record {
         }
     }
 
-    /// Everything so far.
+    /// Returns all events so far, in order.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         self.lock().clone()
     }
 
-    /// The attempts to open the source, and how many succeeded.
+    /// Returns the number of attempts to open the source, and the number that succeeded.
     #[must_use]
     pub fn opened(&self) -> (usize, usize) {
         let events = self.lock();
@@ -94,7 +96,7 @@ impl Record {
         })
     }
 
-    /// How often the message was delivered.
+    /// Returns how many times the message with this id was delivered.
     #[must_use]
     pub fn deliveries(&self, message: &str) -> usize {
         self.lock()
@@ -103,7 +105,7 @@ impl Record {
             .count()
     }
 
-    /// How many deliveries the broker flagged as redelivered.
+    /// Returns the number of deliveries that the broker marked as redelivered.
     #[must_use]
     pub fn redelivered(&self) -> usize {
         let is_redelivery =
@@ -111,7 +113,7 @@ impl Record {
         self.lock().iter().filter(is_redelivery).count()
     }
 
-    /// The successful acks, in order: message id and time.
+    /// Returns the message id and time of each successful ack, in order.
     #[must_use]
     pub fn acks(&self) -> Vec<(String, Instant)> {
         self.lock()
@@ -128,7 +130,7 @@ impl Record {
             .collect()
     }
 
-    /// Settles that were not acks.
+    /// Returns the number of nacks, including failed ones.
     #[must_use]
     pub fn nacks(&self) -> usize {
         self.lock()
@@ -139,7 +141,7 @@ impl Record {
             .count()
     }
 
-    /// The messages whose settle came too late for their assignment, in order.
+    /// Returns the message id of each ack or nack that failed, in order.
     #[must_use]
     pub fn failed_settles(&self) -> Vec<String> {
         self.lock()
@@ -153,7 +155,7 @@ impl Record {
             .collect()
     }
 
-    /// The most deliveries that were unsettled at a time since the source was opened last.
+    /// Returns the highest number of deliveries that were unsettled at one time since the source was last opened.
     #[must_use]
     pub fn max_outstanding(&self) -> usize {
         let (mut now, mut limit) = (0_usize, 0);
@@ -170,7 +172,7 @@ impl Record {
     }
 }
 
-/// A source whose events are recorded.
+/// A source that records the events of the source it wraps.
 #[derive(Debug)]
 pub struct Recorded<S> {
     source: S,
@@ -178,7 +180,7 @@ pub struct Recorded<S> {
 }
 
 impl<S: Source> Recorded<S> {
-    /// Records `source`.
+    /// Wraps `source`, and returns the wrapper and its event log.
     #[must_use]
     pub fn new(source: S) -> (Self, Record) {
         let record = Record::default();
@@ -238,7 +240,7 @@ impl<S: Source> Source for Recorded<S> {
     }
 }
 
-/// Which message a token belongs to.
+/// Maps token numbers to message ids.
 type Names = Arc<Mutex<HashMap<u64, String>>>;
 
 struct RecordedDeliveries {

@@ -1,4 +1,4 @@
-//! What an adapter's tests provide to the suite: a queue, and control over its broker.
+//! The trait that gives the suite a queue and control over its broker.
 
 use std::time::Duration;
 
@@ -6,82 +6,98 @@ use async_trait::async_trait;
 use inbox_runtime::adapter::{Capabilities, Source};
 use inbox_runtime::{BoxError, Envelope};
 
-/// A new, empty queue (topic, stream) on a broker, and what a test can do to both.
+/// An empty queue (or topic, or stream) for one test case, and control over its broker.
 ///
-/// The suite makes one for each case. What the broker, or the rig, cannot do is declared in [`lacks`](Self::lacks); the
-/// cases that need it are then reported as not applying, with that reason. An error of any method fails the case.
+/// The suite creates a new rig for each case. Use [`lacks`](Self::lacks) to declare the abilities that your broker or
+/// rig does not have. Cases that need them are reported as not applicable. An error from any method fails the case.
 ///
-/// Where the source's [`Peer`](inbox_runtime::adapter::Peer) is a sender, the rig is that sender: it keeps what is published, and sends
-/// it until it is accepted or [refused](Self::refused). No case relies on the order of arrival, unless acks do.
+/// If the source's [`Peer`](inbox_runtime::adapter::Peer) is a sender, as with webhooks, the rig plays that sender. It
+/// keeps each published message and resends it until the source accepts or [rejects](Self::refused) it.
+///
+/// No case relies on the order in which messages arrive, unless the source declares that it acks in order.
 #[async_trait]
 pub trait Rig: Sized + Send + Sync + 'static {
     /// The adapter's source.
     type Source: Source;
 
-    /// How long a case waits for something that has to happen.
+    /// How long a case waits for an expected event. Defaults to 60 seconds.
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Why this rig lacks `ability`, as a sentence for the report; `None` if it has it.
+    /// Returns the reason why this rig lacks `ability`, or `None` if it has it. The reason appears in the report.
     fn lacks(ability: Ability) -> Option<&'static str>;
 
-    /// Makes an empty queue, one that nobody else uses.
+    /// Creates an empty queue that no other case uses.
     async fn fresh(setup: Setup) -> Result<Self, BoxError>;
 
-    /// The capabilities of a source with this setup, which decide whether a case applies. Override it where
-    /// [`fresh`](Self::fresh) is expensive.
-    #[allow(clippy::must_use_candidate)] // A future has to be used anyway.
+    /// Returns the capabilities of a source with this setup, which determine whether a case applies.
+    ///
+    /// The default implementation calls [`fresh`](Self::fresh). Override it if that is expensive.
+    #[allow(clippy::must_use_candidate)] // Futures are already `must_use`.
     async fn capabilities(setup: Setup) -> Result<Capabilities, BoxError> {
         Ok(Self::fresh(setup).await?.source().capabilities())
     }
 
-    /// The queue as a source. Several may consume it at a time, as several instances of one application do.
+    /// Returns a source that consumes the queue.
+    ///
+    /// Several sources may consume it concurrently, like the instances of an application.
     fn source(&self) -> Self::Source;
 
-    /// Publishes messages in their order, and returns when the broker has them.
+    /// Publishes messages in order, and returns once the broker has accepted them.
     ///
-    /// An [`Envelope::id`] goes where the source looks for ids first. One that the broker cannot carry is an error.
+    /// Put each [`Envelope::id`] where the source looks for ids first. Return an error if the broker cannot carry an
+    /// id.
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError>;
 
-    /// How many messages the queue holds that were not settled, delivered or not. The suite asks when it has dropped its
-    /// assignments, and asks again for a while when the answer is not what it waits for. [`Ability::Count`]
+    /// Returns the number of unacknowledged messages in the queue, whether or not they were delivered.
+    ///
+    /// The suite calls this after dropping its assignments, and polls until the count is as expected, so the count may
+    /// lag. Required for [`Ability::Count`].
     async fn left(&self) -> Result<u64, BoxError> {
         undeclared(Ability::Count)
     }
 
-    /// How many messages the sender gave up because the source called them invalid. A broker is never told so.
+    /// Returns how many messages the sender discarded because the source rejected them as invalid.
+    ///
+    /// This applies only if the rig is a sender. Defaults to 0.
     fn refused(&self) -> u64 {
         0
     }
 
-    /// Breaks the connections of the sources, from outside: the server closes them, or a proxy does. Sources can connect
-    /// again. [`Ability::Cut`]
+    /// Closes the sources' connections from the outside, for example on the server or in a proxy.
+    ///
+    /// The sources must be able to reconnect. Required for [`Ability::Cut`].
     async fn cut(&self) -> Result<(), BoxError> {
         undeclared(Ability::Cut)
     }
 
-    /// Stops a broker of [`Setup::OwnBroker`] in an orderly way. [`Ability::Restart`]
+    /// Stops a [`Setup::OwnBroker`] broker gracefully. Required for [`Ability::Restart`].
     async fn stop(&self) -> Result<(), BoxError> {
         undeclared(Ability::Restart)
     }
 
-    /// Kills a broker of [`Setup::OwnBroker`]; what it confirmed is on its disk. [`Ability::Crash`]
+    /// Kills a [`Setup::OwnBroker`] broker. Required for [`Ability::Crash`].
+    ///
+    /// Messages that the broker has confirmed must survive.
     async fn crash(&self) -> Result<(), BoxError> {
         undeclared(Ability::Crash)
     }
 
-    /// Starts the broker again, at the same address and with the same data, and returns when it answers. What the rig
-    /// itself needs of the broker works again. [`Ability::Restart`], [`Ability::Crash`]
+    /// Restarts the broker with the same address and data, and returns once it responds.
+    ///
+    /// The rig's other methods must work again afterward. Required for [`Ability::Restart`] and [`Ability::Crash`].
     async fn start(&self) -> Result<(), BoxError> {
         undeclared(Ability::Restart)
     }
 
-    /// What another process needs to [`attach`](Self::attach) to the same queue. [`Ability::Processes`]
+    /// Returns the address that another process passes to [`attach`](Self::attach) to use the same queue.
+    ///
+    /// Required for [`Ability::Processes`].
     fn address(&self) -> String {
         String::new()
     }
 
-    /// The queue at `address`, in another process. [`Ability::Processes`]
-    #[allow(clippy::must_use_candidate)] // A future has to be used anyway.
+    /// Creates a rig for the existing queue at `address`, in a child process. Required for [`Ability::Processes`].
+    #[allow(clippy::must_use_candidate)] // Futures are already `must_use`.
     async fn attach(address: &str) -> Result<Self, BoxError> {
         let _ = address;
         undeclared(Ability::Processes)
@@ -90,41 +106,42 @@ pub trait Rig: Sized + Send + Sync + 'static {
 
 fn undeclared<T>(ability: Ability) -> Result<T, BoxError> {
     Err(format!(
-        "the rig has no {ability:?}: implement its methods, or return the reason from `Rig::lacks`"
+        "the rig does not implement `Ability::{ability:?}`: implement its methods, or return a reason from \
+         `Rig::lacks`"
     )
     .into())
 }
 
-/// What a case wants to do to a queue or a broker.
+/// An optional feature of a [`Rig`] that some cases require.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Ability {
-    /// Counting what is left: [`Rig::left`].
+    /// Counting the messages left in the queue, with [`Rig::left`].
     Count,
-    /// Breaking connections: [`Rig::cut`].
+    /// Breaking connections, with [`Rig::cut`].
     Cut,
-    /// Stopping the broker and starting it again: [`Rig::stop`], [`Rig::start`].
+    /// Stopping and restarting the broker, with [`Rig::stop`] and [`Rig::start`].
     Restart,
-    /// Killing the broker and starting it again: [`Rig::crash`], [`Rig::start`].
+    /// Killing and restarting the broker, with [`Rig::crash`] and [`Rig::start`].
     Crash,
-    /// Consuming in another process, to be killed: [`Rig::address`], [`Rig::attach`].
+    /// Consuming in a child process that can be killed, with [`Rig::address`] and [`Rig::attach`].
     Processes,
-    /// Taking a delivery away from a consumer that is slow: [`Setup::ShortWindow`].
+    /// Revoking the deliveries of a slow consumer, with [`Setup::ShortWindow`].
     ShortWindow,
 }
 
-/// The broker that a case wants.
+/// The kind of broker and queue that a case requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Setup {
-    /// Any; others may use it at the same time.
+    /// Any broker. Other cases may use it at the same time.
     Shared,
-    /// The same, with a queue whose load four consumers can share: a topic has at least as many partitions.
+    /// A shared broker with a queue that four consumers can share. A topic needs at least four partitions.
     SharedLoad,
-    /// Any, unless a backlog of 10,000 messages would slow it down for others.
+    /// A broker that can hold a backlog of 10,000 messages without slowing down other cases.
     Backlog,
-    /// One that only this case uses, because it stops or kills it.
+    /// A dedicated broker, because the case stops or kills it.
     OwnBroker,
-    /// One with the shortest practical lease or settle window, which the source states in its [`Capabilities`].
+    /// A queue with the shortest practical lease or settle window, declared in the source's [`Capabilities`].
     ShortWindow,
 }

@@ -12,7 +12,7 @@ use crate::rig::{Ability, Rig, Setup};
 use crate::{adapter_cases, crash_cases, inbox_cases};
 
 impl Case {
-    /// Why it does not apply; `None`: it does.
+    /// Returns the reason why this case does not apply, or `None` if it does.
     async fn exemption<R: Rig>(self) -> Result<Option<String>, BoxError> {
         let needed = match self {
             Self::Lease | Self::Window => Some(Ability::ShortWindow),
@@ -32,12 +32,12 @@ impl Case {
         };
         let missing = match self {
             Self::Delayed if capabilities.max_delay.is_none() => "no native delays",
-            Self::Counted if !capabilities.counts_deliveries => "no counter of deliveries",
+            Self::Counted if !capabilities.counts_deliveries => "no delivery count",
             Self::Lease if capabilities.lease.is_none() => "no lease that the adapter extends",
             Self::Window if capabilities.settle_window.is_none() => "no settle window",
             _ => return Ok(None),
         };
-        Ok(Some(format!("its source states {missing}")))
+        Ok(Some(format!("its source declares {missing}")))
     }
 
     async fn run<R: Rig>(self, entry: &str) -> Checked {
@@ -82,26 +82,26 @@ impl Case {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The adapter does what it promises.
+    /// The case passed.
     Passed,
-    /// There is nothing to prove here, for this reason.
+    /// The case does not apply to this broker, for the given reason.
     DoesNotApply(String),
-    /// The case failed, for this reason.
+    /// The case failed, for the given reason.
     Failed(String),
 }
 
-/// The outcomes of all cases.
+/// The outcomes of all cases, returned by [`run_all`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
-    /// The messaging system.
+    /// The name of the rig's type.
     pub system: String,
-    /// The cases, in their order.
+    /// The outcome of each case, in the order of [`Case::ALL`].
     pub outcomes: Vec<(Case, Outcome)>,
 }
 
 impl Report {
-    /// Whether no case failed.
+    /// Returns `true` if no case failed.
     #[must_use]
     pub fn is_passed(&self) -> bool {
         let failed = |(_, outcome): &(Case, Outcome)| matches!(outcome, Outcome::Failed(_));
@@ -109,7 +109,7 @@ impl Report {
     }
 }
 
-/// A table in Markdown.
+/// Formats the report as a Markdown table.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| case | {} |\n|---|---|", self.system)?;
@@ -126,15 +126,19 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs one case. `entry` is the path of the module in which `suite!` stands (`module_path!()`): processes of their own
-/// begin at its test `consumer_process`.
+/// Runs one case on a new tokio runtime.
 ///
-/// Makes a tokio runtime of its own, and must not be called within one.
+/// `entry` is the `module_path!()` of the module that calls [`suite!`](crate::suite). Cases that start child processes
+/// run that module's `consumer_process` test.
+///
+/// # Panics
+///
+/// Panics if called from an async context.
 #[must_use]
 pub fn run<R: Rig>(case: Case, entry: &str) -> Outcome {
     let runtime = match new_runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return Outcome::Failed(format!("no runtime: {error}")),
+        Err(error) => return Outcome::Failed(format!("cannot start a tokio runtime: {error}")),
     };
     let outcome = runtime.block_on(async {
         match case.exemption::<R>().await {
@@ -151,7 +155,11 @@ pub fn run<R: Rig>(case: Case, entry: &str) -> Outcome {
     outcome
 }
 
-/// Runs every case, one after another. `entry` as for [`run`].
+/// Runs all cases sequentially. See [`run`] for the meaning of `entry`.
+///
+/// # Panics
+///
+/// Panics if called from an async context.
 #[must_use]
 pub fn run_all<R: Rig>(entry: &str) -> Report {
     let outcomes = Case::ALL.iter().map(|case| (*case, run::<R>(*case, entry)));
@@ -161,7 +169,7 @@ pub fn run_all<R: Rig>(entry: &str) -> Report {
     }
 }
 
-/// The rig's own name, without its path.
+/// Returns the rig's type name without module paths.
 fn name_of<R>() -> String {
     std::any::type_name::<R>()
         .split_inclusive(['<', ',', ' '])
@@ -179,11 +187,11 @@ fn print_uncaptured(line: &str) {
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// The body of a test of `suite!`.
+/// Runs a test that `suite!` generated.
 ///
 /// # Panics
 ///
-/// When the case fails.
+/// Panics if the case fails.
 #[doc(hidden)]
 #[track_caller]
 pub fn test<R: Rig>(case: Case, entry: &str) {
@@ -200,11 +208,11 @@ pub fn test<R: Rig>(case: Case, entry: &str) {
     }
 }
 
-/// The body of the test `which_cases_apply` of `suite!`.
+/// Runs the generated test `which_cases_apply`.
 ///
 /// # Panics
 ///
-/// When the rig cannot be asked.
+/// Panics if the rig fails to return its capabilities.
 #[doc(hidden)]
 pub fn list_cases<R: Rig>() {
     let table = new_runtime().map_err(BoxError::from).and_then(|runtime| {
@@ -218,7 +226,9 @@ pub fn list_cases<R: Rig>() {
                 table.push_str(&format!("| {} | {applies} |\n", case.name()));
             }
             if let Some(why) = R::lacks(Ability::Count) {
-                table.push_str(&format!("What the broker has left is not counted: {why}\n"));
+                table.push_str(&format!(
+                    "The messages left in the queue are not counted: {why}\n"
+                ));
             }
             Ok(table)
         })
@@ -232,11 +242,11 @@ pub fn list_cases<R: Rig>() {
     }
 }
 
-/// The body of the test `consumer_process` of `suite!`.
+/// Runs the generated test `consumer_process`.
 ///
 /// # Panics
 ///
-/// When the process cannot consume.
+/// Panics if the consumer fails to start.
 #[doc(hidden)]
 pub fn consumer_process<R: Rig>() {
     if let Err(error) = process::consume::<R>() {
