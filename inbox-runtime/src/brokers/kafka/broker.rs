@@ -212,7 +212,7 @@ pub(super) fn connect_error<C: ConsumerContext>(
         ),
         Some(_) => (
             "rejected the credentials",
-            "check `sasl.username`, `sasl.password` and `sasl.mechanisms`",
+            "check the user and password (`sasl.username`, `sasl.password`) and `sasl.mechanisms`",
         ),
         None => (
             "does not respond",

@@ -227,7 +227,7 @@ mod slow {
                 opened.unwrap_err().to_string(),
             ] {
                 assert!(
-                    told.contains("refuses the credentials") && !told.contains("hunter"),
+                    told.contains("rejected the credentials") && !told.contains("hunter"),
                     "{told}"
                 );
             }

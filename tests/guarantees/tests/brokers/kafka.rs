@@ -839,7 +839,7 @@ async fn what_cannot_be_opened_is_reported_with_its_remedy() {
         ),
         (
             Kafka::new("127.0.0.1:1").topic(&topic.name).group("g"),
-            "`127.0.0.1:1` does not answer",
+            "`127.0.0.1:1` does not respond",
         ),
     ] {
         assert!(source.problems().is_empty());

@@ -860,7 +860,7 @@ async fn services_that_declare_one_exchange_each_get_its_event() {
     assert_eq!(id(&next(&mut stock).await), "a");
 
     let refusal = refused(&service("mail", ExchangeKind::Fanout)).await;
-    assert!(refusal.contains("leave `exchange` off"), "{refusal}");
+    assert!(refusal.contains("remove the `exchange` call"), "{refusal}");
     for name in ["billing", "stock"] {
         server.delete(&format!("{shop}.{name}")).await;
     }
@@ -901,7 +901,7 @@ async fn wrong_credentials_name_the_setting_and_no_password() {
     }
     let error = refused(&RabbitMq::new("amqp:u:hunter2").queue("orders")).await;
     assert!(
-        error.contains("url") && !error.contains("hunter2"),
+        error.contains("URL") && !error.contains("hunter2"),
         "{error}"
     );
 }
@@ -912,7 +912,7 @@ async fn a_server_that_does_not_answer_is_given_up() {
     let port = listener.local_addr().unwrap().port();
     let url = format!("amqp://127.0.0.1:{port}/%2f?connection_timeout=300");
     let error = refused(&RabbitMq::new(url).queue("orders")).await;
-    assert!(error.contains("did not answer within 300ms"), "{error}");
+    assert!(error.contains("did not respond within 300ms"), "{error}");
 }
 
 #[tokio::test]

@@ -332,42 +332,42 @@ macro_rules! caught {
 caught! {
     Wrong<2>, Wrong<20>;
     an_ack_at_delivery: AcksAtDelivery by
-        Unsettled "`m-2` does not come",
-        SuddenEnd "BeforeClaim: not within",
-        ImmediateShutdown "not within";
+        Unsettled "`m-2` did not arrive",
+        SuddenEnd "BeforeClaim: timed out after",
+        ImmediateShutdown "timed out after";
     acks_that_are_never_sent: NeverAcks by
-        Unsettled "was acked and came again",
-        AckAfterCommit "10 acks; there are",
-        LostAck "not within",
-        FanOut "not within";
+        Unsettled "was acked but was redelivered",
+        AckAfterCommit "10 acks; found",
+        LostAck "timed out after",
+        FanOut "timed out after";
     hand_backs_that_are_acks: DropsNacks by
-        Nacked "`m-1` does not come",
-        Retried "not within",
-        Poison "not within",
-        GracefulShutdown "not within";
+        Nacked "`m-1` did not arrive",
+        Retried "timed out after",
+        Poison "timed out after",
+        GracefulShutdown "timed out after";
     delays_that_are_ignored: IgnoresDelays by
-        Delayed "what comes while `m-1` waits";
+        Delayed "the delivery while `m-1` is delayed";
     repetitions_that_are_dropped: DropsRepetitions by
-        Unsettled "`m-2` does not come",
-        Window "a second delivery of what takes too long";
+        Unsettled "`m-2` did not arrive",
+        Window "a redelivery after the settle window";
     lost_messages: LosesOneInTen by
-        TwoInboxes "not within",
+        TwoInboxes "timed out after",
         TenThousand "another ack";
     acks_of_all_before: AcksAllBefore by
         AnyOrder "Ack of";
     an_unknown_token_that_settles_another: AcksAnotherForWhatIsUnknown by
         SettledOnce "m-2";
     an_unknown_token_that_is_settled: IsContentWithAnyToken by
-        SettledOnce "never given out";
+        SettledOnce "never issued";
     tokens_that_start_again: CountsTokensAnew by
-        StaleTokens "does not come";
+        StaleTokens "did not arrive";
     more_than_the_prefetch: DeliversTooMuch by
-        Prefetch "four of a prefetch of four",
-        BackPressure "deliveries while none is settled: 5, not 4";
+        Prefetch "the prefetch of four is used up",
+        BackPressure "deliveries while none is settled: found 5, expected 4";
     a_wait_that_loses_a_delivery: LosesWhatIsDropped by
         DroppedWaits "dropping `next` lost them";
     deliveries_after_a_stop: GoesOnAfterStop by
-        Stopped "it was stopped, and";
+        Stopped "the assignment was stopped, but";
     acks_that_are_not_sent_after_a_stop: SettlesNothingAfterStop by
         Stopped "were acked after the stop";
     payloads_that_are_repaired: RepairsPayloads by
@@ -375,31 +375,31 @@ caught! {
     headers_that_are_lost: LosesHeaders by
         Unchanged "a header of `m-0`";
     ids_that_are_made_up: InventsIds by
-        OddIds "not within";
+        OddIds "timed out after";
     losses_that_are_hidden: HidesLosses by
-        Cut "the source opened again",
-        Restart "not within",
-        Crash "not within";
+        Cut "the source to reopen",
+        Restart "timed out after",
+        Crash "timed out after";
     a_counter_that_is_only_stated: DoesNotCount by
-        Counted "earlier deliveries at the first one: None";
+        Counted "`earlier_deliveries` of the first delivery: found None";
     a_lease_that_is_only_stated: DoesNotExtend by
-        Lease "was given to another one";
+        Lease "was delivered to another consumer";
     answers_that_are_missing: AnswersOnce by
-        AnyOrder "1 answers to 3 dispositions";
+        AnyOrder "1 results for 3 dispositions";
     acks_beyond_one_request_that_are_not_sent: SettlesTenAtMost by
         AnyOrder "messages left";
     what_is_left_behind_and_never_reclaimed: NeverReclaims by
-        Unsettled "`m-2` does not come";
+        Unsettled "`m-2` did not arrive";
 }
 
 caught! {
     Webhooks<4>, Webhooks<60>;
     a_200_before_the_commit: AcceptsAtOnce by
-        Unsettled "`m-2` does not come";
+        Unsettled "`m-2` did not arrive";
     a_200_for_a_hand_back: AcceptsNacks by
-        Nacked "`m-1` does not come";
+        Nacked "`m-1` did not arrive";
     a_200_without_an_id: AcceptsWhatIsInvalid by
-        OddIds "refusals of what has no id: 0";
+        OddIds "rejected messages without an id: found 0";
     a_503_without_an_id: PostponesWhatIsInvalid by
         OddIds "3 messages left";
     a_503_without_its_delay: OmitsRetryAfter by
