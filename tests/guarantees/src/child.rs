@@ -1,4 +1,4 @@
-//! An inbox in a process of its own, which a test can let die.
+//! An inbox in a child process that a test can kill.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -11,41 +11,41 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-/// How long a test waits for something that a child process says.
+/// How long a test waits for output from a child process.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// What a child process consumes, and how it misbehaves.
+/// The configuration of a child process: its queue, and the faults to inject.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Orders {
     /// `postgres://..`, `mysql://..`, or the path of a SQLite file.
     pub database: String,
-    /// The broker.
+    /// The URL of the RabbitMQ server.
     pub amqp: String,
-    /// The queue.
+    /// The queue name.
     pub queue: String,
-    /// Brokers of Kafka: the queue is a topic there, and a group of the same name.
+    /// The Kafka brokers. If set, `queue` names both the topic and the consumer group.
     pub kafka: Option<String>,
-    /// Consume as "notifications", which books on acc-2, instead of "billing".
+    /// Runs the consumer "notifications", which bills acc-2, instead of "billing".
     pub notifications: bool,
-    /// Store first, and process in the order of each account, with three attempts and leases of a second.
+    /// Uses stored mode, ordered by account, with three attempts and one-second leases.
     pub stored: bool,
-    /// Die by SIGKILL at this step, by its number.
+    /// The [`number`] of the fail point at which the process kills itself with SIGKILL.
     pub die_at: Option<usize>,
-    /// Wait at this step for [`Consumer::go`], by its number.
+    /// The [`number`] of the fail point at which the process waits for [`Consumer::go`].
     pub wait_at: Option<usize>,
-    /// The handler is quick and more is fetched, so that messages wait and several can share a transaction.
+    /// Uses a fast handler and a larger prefetch, so that queued messages can share a transaction.
     pub under_load: bool,
-    /// A shutdown cuts handlers off at once.
+    /// Sets the shutdown timeout to zero.
     pub no_grace: bool,
-    /// The handler kills its process when it gets this message.
+    /// The id of a message whose handler kills the process.
     pub killer: Option<String>,
-    /// After its writes the handler runs a statement that takes a minute.
+    /// Makes the handler run a one-minute statement after its writes.
     pub long_statement: bool,
-    /// Whoever makes this file is the first to enter the handler: it fails after 200 ms.
+    /// A marker file. The first handler to run creates it, and fails after 200 ms.
     pub first_fails: Option<PathBuf>,
 }
 
-/// Every step: those of any message, then those that only a stored one has.
+/// Returns all fail points, with those of stored mode last.
 pub fn steps() -> impl Iterator<Item = FailPoint> {
     let stored = [
         FailPoint::BeforeStore,
@@ -55,29 +55,25 @@ pub fn steps() -> impl Iterator<Item = FailPoint> {
     FailPoint::ALL.into_iter().chain(stored)
 }
 
-/// The number of a step, from 1.
-///
-/// # Panics
-///
-/// Never: every step has one.
+/// Returns the position of a fail point in [`steps`], starting at 1.
 #[must_use]
 pub fn number(point: FailPoint) -> usize {
     let index = steps().position(|other| other == point);
     index.expect("a step without a number") + 1
 }
 
-/// Says a line to whoever started this process.
+/// Prints a line for the parent process.
 pub fn say(line: std::fmt::Arguments<'_>) {
     let mut output = std::io::stdout().lock();
-    // One write for a line, so that a death cannot cut one in half. Nobody may be listening any more.
+    // A single write, so that a crash cannot truncate the line. The parent may have stopped reading.
     let _ = output.write_all(format!("{line}\n").as_bytes());
     let _ = output.flush();
 }
 
-/// The crash: nothing of this process runs after it.
+/// Kills this process with SIGKILL.
 pub fn die() -> ! {
     signal(std::process::id(), "KILL");
-    // The signal comes before `kill` is done.
+    // Not reached: the signal arrives before `kill` exits.
     std::process::abort()
 }
 
@@ -87,7 +83,7 @@ fn signal(process: u32, signal: &str) {
         .status();
 }
 
-/// Reads all the time, also while no test listens: a full pipe would stop the process in the middle of a transaction.
+/// Reads continuously, because a full pipe would block the child in the middle of a transaction.
 fn lines_of(output: ChildStdout) -> UnboundedReceiver<String> {
     let (sender, receiver) = unbounded_channel();
     tokio::spawn(async move {
@@ -109,11 +105,8 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts a program, `env!("CARGO_BIN_EXE_consumer")` with [`Orders`] or one of its kind; it dies with this.
-    ///
-    /// # Panics
-    ///
-    /// When it cannot be started.
+    /// Starts a program such as `env!("CARGO_BIN_EXE_consumer")`, with `orders` as its argument. Dropping the result
+    /// kills the process.
     #[must_use]
     pub fn start(program: impl AsRef<OsStr>, orders: &impl serde::Serialize) -> Self {
         let orders = serde_json::to_string(orders).expect("orders without JSON");
@@ -134,11 +127,7 @@ impl Consumer {
         }
     }
 
-    /// Waits until the process says `line`.
-    ///
-    /// # Panics
-    ///
-    /// When it does not.
+    /// Waits until the process prints `line`.
     pub async fn until(&mut self, line: &str) {
         let waiting = async {
             while let Some(said) = self.output.recv().await {
@@ -154,11 +143,7 @@ impl Consumer {
         assert_eq!(found, Some(true), "no {line:?} after {:?}", self.said);
     }
 
-    /// Waits until the process has said `lines` more lines that begin with `start`.
-    ///
-    /// # Panics
-    ///
-    /// When it does not.
+    /// Waits until the process has printed `lines` more lines that begin with `start`.
     pub async fn until_many(&mut self, start: &str, lines: usize) {
         let mut found = 0;
         let waiting = async {
@@ -173,12 +158,12 @@ impl Consumer {
         assert_eq!(found, lines, "{start:?} after {:?}", self.said);
     }
 
-    /// What the process says next; `None` when it is dead. Can be cancelled.
+    /// Returns the next line of output, or `None` if the process has exited. This method is cancel safe.
     pub async fn next_line(&mut self) -> Option<String> {
         self.output.recv().await
     }
 
-    /// What the process says within this time.
+    /// Returns the lines that the process prints within `time`.
     pub async fn says_within(&mut self, time: Duration) -> Vec<String> {
         let before = self.said.len();
         let listening = async {
@@ -190,11 +175,7 @@ impl Consumer {
         self.said.split_at(before).1.to_vec()
     }
 
-    /// Whether it can write to its files: without, as on a disk that is full.
-    ///
-    /// # Panics
-    ///
-    /// When the limit cannot be set.
+    /// Allows or forbids the process to grow its files, which simulates a full disk.
     pub fn let_files_grow(&self, may_grow: bool) {
         let limit = if may_grow { "unlimited" } else { "0" };
         let process = self.process.id().expect("it is gone");
@@ -206,12 +187,12 @@ impl Consumer {
         assert!(status.success(), "{status}");
     }
 
-    /// Stops the process where it is, by SIGSTOP; its connections and locks stay.
+    /// Suspends the process with SIGSTOP. It keeps its connections and locks.
     pub fn pause(&self) {
         self.signal("STOP");
     }
 
-    /// Ends [`pause`](Self::pause).
+    /// Undoes [`pause`](Self::pause).
     pub fn resume(&self) {
         self.signal("CONT");
     }
@@ -222,61 +203,41 @@ impl Consumer {
         }
     }
 
-    /// Ends the wait at [`Orders::wait_at`].
-    ///
-    /// # Panics
-    ///
-    /// When the process is gone.
+    /// Releases the process from [`Orders::wait_at`].
     pub async fn go(&mut self) {
         let input = self.input.as_mut().expect("it was stopped");
         input.write_all(b"go\n").await.expect("it is gone");
     }
 
-    /// Kills the process by SIGKILL; what it said as far as that was waited for.
-    ///
-    /// # Panics
-    ///
-    /// When it was gone before.
+    /// Kills the process with SIGKILL, and returns the output read so far.
     pub async fn kill(mut self) -> Vec<String> {
         self.process.start_kill().expect("it was gone before");
         let _ = self.process.wait().await;
         self.said
     }
 
-    /// Waits until it has died by SIGKILL of its own.
-    ///
-    /// # Panics
-    ///
-    /// When it lives on or ends in another way.
+    /// Waits until the process has killed itself with SIGKILL.
     pub async fn until_dead(mut self) {
         use std::os::unix::process::ExitStatusExt as _;
         let status = self.end().await;
         assert_eq!(status.signal(), Some(9), "{status} after {:?}", self.said);
     }
 
-    /// Whether it has ended by itself.
+    /// Returns `true` if the process has exited.
     pub fn is_dead(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(Some(_)))
     }
 
-    /// Lets it shut down gracefully; everything that it said.
-    ///
-    /// # Panics
-    ///
-    /// When it does not end well.
+    /// Shuts the process down, asserts that it exits successfully, and returns all of its output.
     pub async fn stop(mut self) -> Vec<String> {
-        // The end of its input is the signal.
+        // Closing stdin is the shutdown signal.
         drop(self.input.take());
         let status = self.end().await;
         assert!(status.success(), "{status} after {:?}", self.said);
         self.said
     }
 
-    /// Waits for its end: how it ended, and what it said besides.
-    ///
-    /// # Panics
-    ///
-    /// When it lives on.
+    /// Closes stdin, waits for the process to exit, and returns its exit status and output.
     pub async fn ended(mut self) -> (ExitStatus, Vec<String>) {
         drop(self.input.take());
         (self.end().await, self.said)

@@ -1,30 +1,30 @@
-//! A database whose clock a test can set, while the rest of its server keeps the right time.
+//! Lets a test change the clock of one database without affecting the rest of the server.
 
 use sqlx::pool::PoolOptions;
 use sqlx::{Executor as _, MySql, Pool, Postgres};
 
 use crate::database::TestDatabase;
 
-/// Twenty days in seconds: more than the default retention.
+/// Twenty days in seconds, which exceeds the default retention.
 pub const JUMP: i64 = 20 * 24 * 60 * 60;
 
 const TABLE: &str = "CREATE TABLE clock (ahead BIGINT NOT NULL); INSERT INTO clock VALUES (0);";
 
-/// A database whose sessions can be told another time.
+/// A database whose sessions can use a fake clock.
 pub trait SettableClock: TestDatabase {
-    /// What the database needs for it besides the table `clock`.
+    /// Setup SQL to run after creating the `clock` table.
     const SETUP: &str = "";
 
-    /// The options of a pool that sees the clock as it is set. Other pools see the right time.
+    /// Returns the options for a pool that uses the fake clock. Other pools see the real time.
     fn seeing_the_clock() -> PoolOptions<Self>;
 }
 
-/// Gives a database a clock of its own, which is right at first.
+/// Installs the fake clock, which initially shows the real time.
 pub async fn install<Db: SettableClock>(pool: &Pool<Db>) {
     Db::run(pool, &format!("{TABLE}{}", Db::SETUP)).await;
 }
 
-/// Sets the clock so many seconds ahead of the right time.
+/// Sets the fake clock `ahead` seconds ahead of the real time.
 pub async fn set<Db: TestDatabase>(pool: &Pool<Db>, ahead: i64) {
     Db::run(pool, &format!("UPDATE clock SET ahead = {ahead}")).await;
 }
@@ -44,10 +44,10 @@ impl SettableClock for Postgres {
     }
 }
 
-/// Workers set their sessions back, so here only the purge and the leases see the clock.
+/// Workers reset their sessions, so only the purge and the leases see the fake clock.
 impl SettableClock for MySql {
     fn seeing_the_clock() -> PoolOptions<Self> {
-        // Zero stands for the server's own time.
+        // Zero selects the server's real time.
         const SET: &str = "SET timestamp = (SELECT IF(ahead = 0, 0, UNIX_TIMESTAMP(SYSDATE(6)) + ahead) FROM clock)";
         PoolOptions::<Self>::new()
             .after_connect(|conn, _| Box::pin(async { conn.execute(SET).await.map(drop) }))

@@ -1,7 +1,11 @@
-//! The ways in which a handler gets its messages. A test that says nothing about them holds in each.
+//! The dispatch modes. A test must pass in every mode unless it selects one.
 //!
-//! `INBOX_TEST_DISPATCH` chooses one for a run of the suite: `alone` (as out of the box with several workers), `shared`
-//! (messages that wait share a transaction), `batch` (every handler takes batches) or `flush` (acks after a flush).
+//! `INBOX_TEST_DISPATCH` selects the mode for a test run:
+//!
+//! - `alone`: each message has its own transaction, which is the default with several workers.
+//! - `shared`: queued messages share a transaction.
+//! - `batch`: every handler takes batches.
+//! - `flush`: acks follow a flush.
 
 use std::ops::RangeInclusive;
 use std::slice;
@@ -16,10 +20,10 @@ use inbox_runtime::{InboxBuilder, InboxDatabase, Tx};
 /// How many messages may share a transaction.
 const SHARING: usize = 16;
 
-/// How many messages a batch may have: no more than the smallest prefetch of a test.
+/// The maximum batch size. It must not exceed the smallest prefetch of any test.
 const BATCH: usize = 4;
 
-/// How long a batch waits for more: long enough for what a test publishes at once.
+/// How long a batch waits to fill up. This is long enough to collect messages that a test publishes together.
 const LINGER: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,18 +49,18 @@ impl Dispatch {
         }
     }
 
-    /// How often a failure can be met beside others, before the message is alone.
+    /// Returns how often a message can fail in a group before it runs alone.
     const fn failures_beside_others(self) -> usize {
         match self {
             Self::AsBuilt | Self::Alone | Self::Flush => 0,
             Self::Shared => 1,
-            // It is halved until one is left.
+            // A failed batch is halved until one message remains.
             Self::Batch => BATCH.ilog2() as usize,
         }
     }
 }
 
-/// How many messages one worker may have in a transaction.
+/// Returns how many messages a worker can have in one transaction.
 #[must_use]
 pub fn in_one_transaction() -> RangeInclusive<usize> {
     match Dispatch::of_this_run() {
@@ -66,39 +70,36 @@ pub fn in_one_transaction() -> RangeInclusive<usize> {
     }
 }
 
-/// Whether messages that wait share a transaction whatever the concurrency is.
+/// Returns `true` if queued messages share a transaction regardless of the concurrency.
 #[must_use]
 pub fn is_shared() -> bool {
     in_one_transaction() != (1..=1)
 }
 
-/// Whether PostgreSQL's messages are acked after a flush.
+/// Returns `true` if acks on PostgreSQL follow a flush.
 #[must_use]
 pub fn acks_after_a_flush() -> bool {
     Dispatch::of_this_run() == Dispatch::Flush
 }
 
-/// How often a handler may run for a message that it gets `alone` times where it has its transaction for itself. Beside
-/// others it may run again, uncounted, each time that the failure of one is searched in smaller parts.
+/// Returns how often a handler may run for a message that would run `alone` times in its own transaction.
+///
+/// Each time a failed group is split, the message may run again without using an attempt.
 #[must_use]
 pub fn runs(alone: usize) -> RangeInclusive<usize> {
     alone..=alone + Dispatch::of_this_run().failures_beside_others()
 }
 
-/// Asserts that a handler ran as often as it may: see [`runs`].
-///
-/// # Panics
-///
-/// When it ran less often or more often.
+/// Asserts that `ran` is within the range that [`runs`] allows.
 #[track_caller]
 pub fn assert_runs(ran: usize, alone: usize, why: &str) {
     let may = runs(alone);
     assert!(may.contains(&ran), "{ran} runs, not {may:?}: {why}");
 }
 
-/// Registers handlers in the way of dispatch of this run.
+/// Registers handlers for the current dispatch mode.
 pub trait Serve<Db: InboxDatabase> {
-    /// Like `register`, with what the way of dispatch needs.
+    /// Like `register`, but also applies the current dispatch mode.
     #[must_use]
     fn serve<H: Handler<Db = Db>>(self, handler: H) -> Self;
 }
@@ -120,7 +121,7 @@ impl<Db: InboxDatabase> Serve<Db> for InboxBuilder<Db> {
     }
 }
 
-/// A handler of single messages as one of batches: one after another, and all or none.
+/// Turns a handler of single messages into a batch handler that runs them in order and stops at the first error.
 #[derive(Debug)]
 pub struct InBatches<H>(pub H);
 

@@ -1,12 +1,12 @@
-//! The servers' addresses, and names that keep tests on one server apart.
+//! Server addresses, and unique names that isolate tests on a shared server.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The environment variable `name`, which the test command sets.
+/// Returns an environment variable that `tests/run` sets.
 ///
 /// # Panics
 ///
-/// When it is missing: a test without its server has failed.
+/// Panics if the variable is missing, so that a test without its server fails.
 #[must_use]
 pub fn environment(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| {
@@ -14,7 +14,7 @@ pub fn environment(name: &str) -> String {
     })
 }
 
-/// A name that no other test uses.
+/// Returns a name that no other test uses.
 #[must_use]
 pub fn unique(prefix: &str) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);

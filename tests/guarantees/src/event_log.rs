@@ -1,4 +1,4 @@
-//! What the inbox logs during one test.
+//! Captures the inbox's log during a test.
 
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -7,15 +7,15 @@ use tracing::Dispatch;
 use tracing::subscriber::{DefaultGuard, NoSubscriber};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// Events as lines of text.
+/// Log events as lines of text.
 #[derive(Debug, Clone, Default)]
 pub struct EventLog(Arc<Mutex<Vec<u8>>>);
 
 impl EventLog {
-    /// The log of this thread for as long as the guard lives, so the test needs a runtime with one thread.
+    /// Captures this thread's log until the guard is dropped. The test must use a single-threaded runtime.
     pub fn of_thread() -> (Self, DefaultGuard) {
-        // While there is only one subscriber, tracing asks the first thread that reaches an event whether it is wanted,
-        // and would remember the "no" of another test's thread.
+        // With only one subscriber, tracing caches whether an event is enabled from the first thread that reaches it.
+        // That could be another test's thread, where the event is disabled.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| NoSubscriber::new().into());
 
@@ -28,7 +28,7 @@ impl EventLog {
         (log, subscriber.set_default())
     }
 
-    /// Everything logged so far.
+    /// Returns everything logged so far.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.0.lock().unwrap()).into_owned()

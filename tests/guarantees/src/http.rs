@@ -6,7 +6,7 @@ use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use inbox_core::BoxError;
 
-/// Speaks HTTP/1.1 and keeps its connections; clones share them. Dropping a request's future hangs up.
+/// An HTTP/1.1 client whose clones share a connection pool. Dropping a request's future closes its connection.
 #[derive(Debug, Clone)]
 pub struct Client(legacy::Client<HttpConnector, Body>);
 
@@ -19,14 +19,14 @@ impl Default for Client {
 }
 
 impl Client {
-    /// Gets, and reads the whole response.
+    /// Sends a GET request and reads the whole response.
     pub async fn get(&self, url: &str) -> Response {
         self.send(Request::get(url).body(Body::empty()).unwrap())
             .await
             .unwrap()
     }
 
-    /// Posts `body` to `url`. Panics without a response.
+    /// Posts `body` to `url`. Panics if there is no response.
     pub async fn post(
         &self,
         url: &str,
@@ -40,7 +40,7 @@ impl Client {
         self.send(request.body(body.into()).unwrap()).await.unwrap()
     }
 
-    /// Sends any request. Fails if the connection does.
+    /// Sends a request. Returns an error if the connection fails.
     pub async fn send(&self, request: Request<Body>) -> Result<Response, BoxError> {
         let (head, body) = self.0.request(request).await?.into_parts();
         Ok(Response {
@@ -51,7 +51,7 @@ impl Client {
     }
 }
 
-/// A response, read to its end.
+/// A response with its complete body.
 #[derive(Debug, Clone)]
 pub struct Response {
     /// The status code.
@@ -63,13 +63,13 @@ pub struct Response {
 }
 
 impl Response {
-    /// A header as text.
+    /// Returns a header as text.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The body as text.
+    /// Returns the body as text.
     #[must_use]
     pub fn text(&self) -> &str {
         str::from_utf8(&self.body).unwrap()

@@ -1,4 +1,4 @@
-//! Topics on a real Kafka, seen from outside the inbox.
+//! Creates and inspects topics on a real Kafka broker.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,45 +18,37 @@ use tokio::net::TcpStream;
 use crate::environment::{environment, unique};
 use crate::waiting::eventually;
 
-/// How long the broker may take to answer.
+/// The timeout for requests to the broker.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A topic of one test, and a group of the same name.
+/// The topic of one test, and a consumer group of the same name.
 pub struct TestTopic {
-    /// The name of both.
+    /// The name of the topic and of the group.
     pub name: String,
-    /// Where its brokers are.
+    /// The addresses of the brokers.
     pub brokers: String,
     partitions: i32,
     /// The adapter's publisher.
     pub publisher: KafkaPublisher,
-    // Kept, because making and closing a client takes a tenth of a second and several threads.
+    // Cached, because creating and closing a client takes 100 ms and several threads.
     producer: OnceLock<FutureProducer>,
     observer: OnceLock<Arc<BaseConsumer>>,
 }
 
 impl TestTopic {
-    /// A new topic on the shared server.
+    /// Creates a topic on the shared server.
     pub async fn new(partitions: i32) -> Self {
         Self::on(&environment("KAFKA_BROKERS"), partitions, &[]).await
     }
 
-    /// A new topic on these brokers, with settings of its own.
-    ///
-    /// # Panics
-    ///
-    /// When they do not make it.
+    /// Creates a topic on `brokers` with the given settings.
     pub async fn on(brokers: &str, partitions: i32, settings: &[(&str, &str)]) -> Self {
         let new = Self::attach(brokers, unique("topic"), partitions);
         new.make(settings).await;
         new
     }
 
-    /// Makes the topic, perhaps once more.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not make it.
+    /// Creates the topic, or recreates it after it was deleted.
     pub async fn make(&self, settings: &[(&str, &str)]) {
         let mut topic = NewTopic::new(&self.name, self.partitions, TopicReplication::Fixed(1));
         for (setting, value) in settings {
@@ -72,10 +64,6 @@ impl TestTopic {
     }
 
     /// Deletes the topic.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not delete it.
     pub async fn delete(&self) {
         let deleted = admin(&self.brokers)
             .delete_topics(&[&self.name], &AdminOptions::new())
@@ -86,11 +74,7 @@ impl TestTopic {
         }
     }
 
-    /// The topic with more partitions.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not make them.
+    /// Increases the number of partitions.
     pub async fn widened(self, partitions: i32) -> Self {
         let count = usize::try_from(partitions).expect("too few");
         let made = admin(&self.brokers)
@@ -106,20 +90,12 @@ impl TestTopic {
         Self::attach(&self.brokers, self.name, partitions)
     }
 
-    /// Sets the group back to the beginning of each partition, as a person does while nobody consumes.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers refuse that.
+    /// Resets the group to the beginning of each partition, as an operator would. The group must be empty.
     pub async fn set_back(&self) {
         self.set(0, "").await;
     }
 
-    /// Sets the group to this offset in each partition, with metadata, as other programs do while nobody consumes.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers refuse that.
+    /// Commits an offset and metadata for each partition, as another program would. The group must be empty.
     pub async fn set(&self, offset: i64, metadata: &str) {
         let metadata = metadata.to_owned();
         let (brokers, name, partitions) =
@@ -144,7 +120,7 @@ impl TestTopic {
             .expect("no answer");
     }
 
-    /// A topic that is there.
+    /// Connects to an existing topic.
     #[must_use]
     pub fn attach(brokers: &str, name: String, partitions: i32) -> Self {
         Self {
@@ -157,17 +133,13 @@ impl TestTopic {
         }
     }
 
-    /// The topic as a source whose group notices a death after six seconds.
+    /// Returns a source for the topic, with a session timeout of six seconds.
     #[must_use]
     pub fn source(&self) -> KafkaSource {
         quick(&self.brokers, &self.name, &self.name)
     }
 
-    /// Publishes a message and waits for its report; those with the same key go to the same partition.
-    ///
-    /// # Panics
-    ///
-    /// When it is not published.
+    /// Publishes a message and waits for its delivery report. The key selects the partition.
     pub async fn publish(&self, message: Envelope) {
         self.publisher
             .publish(&self.name, &message)
@@ -175,11 +147,7 @@ impl TestTopic {
             .expect("not published");
     }
 
-    /// Publishes a record as it is to one partition.
-    ///
-    /// # Panics
-    ///
-    /// When it is not published.
+    /// Publishes a record to a specific partition, bypassing the adapter.
     pub async fn publish_to(&self, partition: i32, message: &Envelope, payload: Option<&[u8]>) {
         let producer = self
             .producer
@@ -187,11 +155,7 @@ impl TestTopic {
         self.send(producer, partition, message, payload).await;
     }
 
-    /// Publishes messages to one partition in a transaction, and commits or aborts that.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not take it.
+    /// Publishes messages to one partition in a Kafka transaction, and commits or aborts it.
     pub async fn publish_together(&self, partition: i32, messages: &[Envelope], is_aborted: bool) {
         let producer: FutureProducer = config(&self.brokers)
             .set("transactional.id", unique("producer"))
@@ -215,17 +179,13 @@ impl TestTopic {
         ended.expect("not ended");
     }
 
-    /// Publishes a record to partition 0 without the client, which writes only UTF-8 header names. Returns the broker's
-    /// error code.
-    ///
-    /// # Panics
-    ///
-    /// When the broker does not answer.
+    /// Publishes a record to partition 0 and returns the broker's error code. This bypasses the client, which can only
+    /// write UTF-8 header names.
     pub async fn publish_raw(&self, headers: &[(&[u8], &[u8])], payload: &[u8]) -> i16 {
         let request = [
             &[0, 0, 0, 3, 0, 0, 0, 1][..], // Produce, version 3, correlation id
             &[0xff; 6],                    // no client id, no transaction, acks=all
-            &30_000_i32.to_be_bytes(),     // time-out
+            &30_000_i32.to_be_bytes(),     // timeout
             &[0, 0, 0, 1],                 // one topic
             &sized(self.name.as_bytes())[2..],
             &[0, 0, 0, 1, 0, 0, 0, 0], // one partition: 0
@@ -269,7 +229,7 @@ impl TestTopic {
         producer.send(record, LIMIT).await.expect("not published");
     }
 
-    /// A client that looks at the group without joining it.
+    /// Returns a client that inspects the group without joining it.
     fn observer(&self) -> Arc<BaseConsumer> {
         let create = || {
             config(&self.brokers)
@@ -280,11 +240,7 @@ impl TestTopic {
         Arc::clone(self.observer.get_or_init(|| Arc::new(create())))
     }
 
-    /// The committed offset of each partition; 0 where there is none.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not answer.
+    /// Returns the committed offset of each partition, or 0 if it has none.
     pub async fn committed(&self) -> Vec<i64> {
         let (consumer, name, partitions) = (self.observer(), self.name.clone(), self.partitions);
         let asking = move || {
@@ -307,11 +263,7 @@ impl TestTopic {
             .expect("no answer")
     }
 
-    /// The offset behind the last record of each partition.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not answer.
+    /// Returns the end offset of each partition.
     pub async fn ends(&self) -> Vec<i64> {
         let (brokers, name, partitions) =
             (self.brokers.clone(), self.name.clone(), self.partitions);
@@ -340,15 +292,11 @@ impl TestTopic {
         .await;
     }
 
-    /// The members of the group while it is not changing; `None` while it is.
-    ///
-    /// # Panics
-    ///
-    /// When the brokers do not answer.
+    /// Returns the number of group members, or `None` during a rebalance.
     pub async fn members(&self) -> Option<usize> {
         let (consumer, name) = (self.observer(), self.name.clone());
         let asking = move || {
-            // Refused for a moment after a start of the broker.
+            // This fails for a moment after the broker starts.
             let groups = consumer.fetch_group_list(Some(&name), LIMIT).ok()?;
             let group = groups.groups().iter().find(|group| group.name() == name)?;
             ["Stable", "Empty"]
@@ -360,7 +308,7 @@ impl TestTopic {
             .expect("no answer")
     }
 
-    /// Waits until the group has so many members and has shared the partitions out.
+    /// Waits until the group has `members` members and has finished rebalancing.
     pub async fn until_members(&self, members: usize) {
         eventually("the members of the group", || async {
             self.members().await == Some(members)
@@ -369,7 +317,7 @@ impl TestTopic {
     }
 }
 
-/// A source whose group notices a death after six seconds.
+/// Returns a source with a session timeout of six seconds.
 #[must_use]
 pub fn quick(brokers: &str, topic: &str, group: &str) -> KafkaSource {
     Kafka::new(brokers)
@@ -383,7 +331,7 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }
 
-/// A batch of one small record, in Kafka's format 2.
+/// Encodes a batch of one small record in Kafka's format 2.
 fn record_batch(headers: &[(&[u8], &[u8])], payload: &[u8]) -> Vec<u8> {
     let varint = |n: usize| match n * 2 {
         zigzag @ ..128 => vec![zigzag as u8],

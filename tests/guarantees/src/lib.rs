@@ -1,10 +1,12 @@
-//! What the guarantee tests share: a database of their own for each test, the ledger that business rows are
-//! asserted on, and a running inbox that can be stopped.
+//! Support code for the guarantee tests: a database per test, a ledger that records handlers' effects, brokers, proxies
+//! and a running inbox.
 //!
-//! Tests that need a server are built only with the feature `servers`. They read its address from the environment, which
-//! `tests/run` sets. A missing server is a failure, never a skip.
+//! The helpers panic if an operation fails or a wait times out, which fails the test.
+//!
+//! Tests that need a server are built only with the feature `servers`. They read its address from the environment,
+//! which `tests/run` sets. If the server is missing, the test fails instead of being skipped.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 #[cfg(feature = "servers")]
 pub mod child;

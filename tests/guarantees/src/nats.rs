@@ -1,4 +1,4 @@
-//! Streams and consumers of a real NATS server, seen from outside the inbox.
+//! Creates and inspects streams and consumers on a real NATS server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,57 +14,53 @@ use tokio::net::TcpStream;
 use crate::environment::{environment, unique};
 use crate::waiting::eventually;
 
-/// How long the streams of the tests keep a message: less than the retention of an inbox.
+/// How long test streams keep a message. This is less than the inbox's retention.
 const MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The consumer that tests use.
 pub const CONSUMER: &str = "billing";
 
-/// A stream of one test with one consumer.
+/// The stream of one test, with one consumer.
 pub struct TestStream {
-    /// Its name, which is also the first part of its subjects.
+    /// The stream's name, which is also the prefix of its subjects.
     pub name: String,
     url: String,
     publisher: JetStreamPublisher,
     client: Client,
 }
 
-/// What can be seen of a consumer.
+/// A snapshot of a consumer's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// Messages that were not delivered yet.
     pub pending: u64,
     /// Messages that were delivered and not acked.
     pub unacked: u64,
-    /// Requests for messages that wait at the server.
+    /// Pull requests that are waiting on the server.
     pub waiting: u64,
 }
 
 impl TestStream {
-    /// A new stream on the shared server, and a consumer with these settings beyond what an inbox needs.
+    /// Creates a stream on the shared server, and a consumer with these extra settings.
     pub async fn new(consumer: Value) -> Self {
         Self::on(&environment("NATS_URL"), json!({}), consumer).await
     }
 
-    /// A new stream on the server at `url`, with these settings beyond the usual ones.
+    /// Creates a stream and a consumer on the server at `url`, each with extra settings.
     pub async fn on(url: &str, stream: Value, consumer: Value) -> Self {
         let new = Self::without_consumer(url, stream).await;
         new.make_consumer(consumer).await;
         new
     }
 
-    /// A new stream that nobody consumes.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not make it.
+    /// Creates a stream without a consumer.
     pub async fn without_consumer(url: &str, stream: Value) -> Self {
         let new = Self::attach(url, unique("S")).await;
         new.make(stream).await;
         new
     }
 
-    /// Makes the stream, perhaps once more, with these settings beyond the usual ones.
+    /// Creates or recreates the stream with these extra settings.
     pub async fn make(&self, settings: Value) {
         let name = &self.name;
         let usual = json!({
@@ -85,22 +81,18 @@ impl TestStream {
         self.ask(&verb, &json!({})).await;
     }
 
-    /// Deletes the stream, and its consumer with it.
+    /// Deletes the stream and its consumer.
     pub async fn delete(&self) {
         let verb = format!("STREAM.DELETE.{}", self.name);
         self.ask(&verb, &json!({})).await;
     }
 
-    /// The same stream over a new connection, after a restart of its server.
+    /// Reconnects to the stream after a server restart.
     pub async fn after_restart(self) -> Self {
         Self::attach(&self.url, self.name.clone()).await
     }
 
-    /// A stream that is there.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not answer.
+    /// Connects to an existing stream.
     pub async fn attach(url: &str, name: String) -> Self {
         let (user, _) = url.rsplit_once('@').expect("no user in the url");
         let (_, user) = user.rsplit_once('/').expect("no scheme in the url");
@@ -114,11 +106,7 @@ impl TestStream {
         }
     }
 
-    /// Makes the consumer.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not make it.
+    /// Creates the consumer.
     pub async fn make_consumer(&self, settings: Value) {
         let usual = json!({
             "durable_name": CONSUMER,
@@ -136,45 +124,33 @@ impl TestStream {
         self.ask(&verb, &body).await;
     }
 
-    /// The consumer as a source.
+    /// Returns a source for the consumer.
     #[must_use]
     pub fn source(&self) -> JetStreamSource {
         Nats::new(&self.url).consumer(&self.name, CONSUMER)
     }
 
-    /// The consumer as a source that connects to a proxy.
-    ///
-    /// # Panics
-    ///
-    /// When the server's address is in another form than the tests' server has it.
+    /// Returns a source that connects through a proxy.
     #[must_use]
     pub fn source_through(&self, proxy: SocketAddr) -> JetStreamSource {
         let (user, _) = self.url.rsplit_once('@').expect("no user in the url");
         Nats::new(format!("{user}@{proxy}")).consumer(&self.name, CONSUMER)
     }
 
-    /// Where its server listens.
-    ///
-    /// # Panics
-    ///
-    /// When the server's address is in another form than the tests' server has it.
+    /// Returns the server's address.
     #[must_use]
     pub fn server(&self) -> SocketAddr {
         let (_, server) = self.url.rsplit_once('@').expect("no user in the url");
         server.parse().expect("no IP address and port in the url")
     }
 
-    /// A subject of the stream.
+    /// Returns a subject of the stream.
     #[must_use]
     pub fn subject(&self) -> String {
         format!("{}.placed", self.name)
     }
 
     /// Publishes a message and waits until it is stored.
-    ///
-    /// # Panics
-    ///
-    /// When it is not.
     pub async fn publish(&self, message: Envelope) {
         self.publisher
             .publish(&self.subject(), &message)
@@ -182,11 +158,7 @@ impl TestStream {
             .expect("not published");
     }
 
-    /// Publishes a message with these headers, past the adapter.
-    ///
-    /// # Panics
-    ///
-    /// When it is not stored.
+    /// Publishes a message with these headers, bypassing the adapter.
     pub async fn publish_raw(&self, headers: &[(&str, &str)], body: &'static [u8]) {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
@@ -201,11 +173,7 @@ impl TestStream {
         assert!(stored["seq"].is_u64(), "not stored: {stored}");
     }
 
-    /// Publishes a message whose headers are these bytes, which no client would write.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not take it.
+    /// Publishes a message with raw header bytes that no client would write.
     pub async fn publish_bytes(&self, headers: &[u8], body: &[u8]) {
         let (user, server) = self.url.rsplit_once('@').expect("no user in the url");
         let user = user
@@ -229,16 +197,16 @@ impl TestStream {
         panic!("the server has gone");
     }
 
-    /// How many records the stream has ever stored.
+    /// Returns how many records the stream has ever stored.
     pub async fn last_sequence(&self) -> u64 {
         let verb = format!("STREAM.INFO.{}", self.name);
         let stream = self.ask(&verb, &json!({})).await;
         stream["state"]["last_seq"].as_u64().unwrap_or_default()
     }
 
-    /// What is to be seen of the consumer now.
+    /// Returns the consumer's current state.
     pub async fn seen(&self) -> Seen {
-        // Not `num_pending`: the server counts a new message there a moment after it has stored it.
+        // Avoids `num_pending`, which the server updates a moment after it stores a message.
         let stored = self.last_sequence().await;
         let consumer = self.consumer().await;
         let number = |value: &Value| value.as_u64().unwrap_or_default();
@@ -250,24 +218,24 @@ impl TestStream {
         }
     }
 
-    /// What the server says of the consumer.
+    /// Returns the server's consumer info.
     pub async fn consumer(&self) -> Value {
         let verb = format!("CONSUMER.INFO.{}.{CONSUMER}", self.name);
         self.ask(&verb, &json!({})).await
     }
 
-    /// How many messages are neither acked nor on their way to be.
+    /// Counts the messages that are pending or unacknowledged.
     pub async fn left(&self) -> u64 {
         let seen = self.seen().await;
         seen.pending + seen.unacked
     }
 
-    /// Waits until everything is acked, which the server may note a little after it said so.
+    /// Waits until all messages are acked. The server may record an ack shortly after confirming it.
     pub async fn until_all_acked(&self) {
         eventually("everything is acked", || async { self.left().await == 0 }).await;
     }
 
-    /// Deletes the consumer, and what it knows with it.
+    /// Deletes the consumer and its state.
     pub async fn delete_consumer(&self) {
         let verb = format!("CONSUMER.DELETE.{}.{CONSUMER}", self.name);
         self.ask(&verb, &json!({})).await;
@@ -283,11 +251,7 @@ impl TestStream {
     }
 }
 
-/// A time as JetStream writes it.
-///
-/// # Panics
-///
-/// When it is too long for that.
+/// Converts a duration to JetStream's format.
 #[must_use]
 pub fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).expect("centuries")

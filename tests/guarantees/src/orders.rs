@@ -1,4 +1,4 @@
-//! The message of the tests, and what its handler does.
+//! The message that tests send, and the usual work of its handler.
 
 use inbox_runtime::Envelope;
 
@@ -7,11 +7,11 @@ use inbox_runtime::Envelope;
 pub struct OrderPlaced {
     /// The account that pays.
     pub account: String,
-    /// What it pays.
+    /// The amount to pay.
     pub amount: i64,
 }
 
-/// An [`OrderPlaced`] of 100 for acc-1.
+/// Returns an [`OrderPlaced`] of 100 for acc-1.
 #[must_use]
 pub fn order(id: &str) -> Envelope {
     Envelope::new(r#"{"account":"acc-1","amount":100}"#)
@@ -19,7 +19,7 @@ pub fn order(id: &str) -> Envelope {
         .message_type("OrderPlaced")
 }
 
-/// The usual body of a handler on `$db`: one ledger row, and the amount added to the account.
+/// Inserts a ledger row and adds the amount to the account on `$db`, as most test handlers do.
 #[macro_export]
 macro_rules! bill {
     ($db:ty, $order:expr, $id:expr, $tx:expr) => {{

@@ -1,12 +1,12 @@
-//! Databases of one test that go away and come back, each in the way that it can.
+//! Simulates database outages for a single test.
 //!
 //! | outage | PostgreSQL, MariaDB | through a proxy | SQLite |
 //! |---|---|---|---|
-//! | [`OwnDatabase::stop`] | the server is shut down | connections are cut and refused | the folder of the file is away, as a volume that is not mounted |
-//! | [`OwnDatabase::pause`] | the server's processes are stopped where they are | nothing gets through | another program holds the write lock |
+//! | [`OwnDatabase::stop`] | the server shuts down | connections are cut and refused | the directory is missing |
+//! | [`OwnDatabase::pause`] | the server is suspended | all traffic is held | another connection holds the write lock |
 //!
-//! What a server that is killed is to its clients, no file is: an embedded database dies with its process, which
-//! `crash.rs` is about, or its disk fails under it, which `outages.rs` has for SQLite alone.
+//! SQLite has no equivalent of a server crash. It dies with its process (see `crash.rs`), or its disk fails (see
+//! `outages.rs`).
 
 use std::path::PathBuf;
 use std::sync::{MutexGuard, PoisonError};
@@ -24,42 +24,43 @@ use crate::proxy::{FaultProxy, Proxied as _};
 use crate::servers::OwnServer;
 use crate::waiting::eventually;
 
-/// A database that one test takes away from its inbox.
+/// A database that a test can make unavailable.
 #[derive(Debug)]
 pub struct OwnDatabase<Db: TestDatabase> {
     /// The database.
     pub sandbox: Sandbox<Db>,
     host: Host,
-    /// How the inbox reaches it.
+    /// The inbox's connect options.
     options: OptionsOf<Db>,
-    /// Those of the inbox.
+    /// The inbox's pools.
     pools: std::sync::Mutex<Vec<Pool<Db>>>,
 }
 
 type OptionsOf<Db> = <<Db as sqlx::Database>::Connection as Connection>::Options;
 
-/// What a database lives on.
+/// The part of a database that an outage affects.
 #[derive(Debug)]
 pub enum Host {
-    /// PostgreSQL, MariaDB: a server of its own.
+    /// A dedicated PostgreSQL or MariaDB server.
     Server(OwnServer),
-    /// PostgreSQL, MariaDB: a proxy to the server that all tests share.
+    /// A proxy to the shared PostgreSQL or MariaDB server.
     Proxy(FaultProxy),
-    /// SQLite: a folder of its own.
+    /// A dedicated directory for SQLite.
     Folder {
-        /// Where the file is.
+        /// The directory that contains the database file.
         folder: PathBuf,
-        /// Whoever holds the write lock.
+        /// The connection that holds the write lock during a pause.
         writer: Mutex<Option<SqliteConnection>>,
     },
 }
 
-/// A database that can be had on a [`Host`].
+/// A database that can run on a [`Host`].
 pub trait Hosted: TestDatabase {
-    /// An empty one on a server of its own, or in a folder of its own.
+    /// Creates an empty database on a dedicated server, or in a dedicated directory.
     fn alone(connections: u32) -> impl Future<Output = (Host, Sandbox<Self>)> + Send;
 
-    /// An empty one on the shared server, and how it is reached through a proxy; SQLite: in a folder of its own.
+    /// Creates an empty database on the shared server, with options for connecting through a proxy. SQLite uses a
+    /// dedicated directory instead.
     fn behind_a_proxy(
         connections: u32,
     ) -> impl Future<Output = (Host, Sandbox<Self>, OptionsOf<Self>)> + Send;
@@ -111,7 +112,7 @@ impl Hosted for Sqlite {
 }
 
 impl<Db: Hosted> OwnDatabase<Db> {
-    /// One on a server of its own, with the ledger and the inbox tables, and a pool of `connections` for the test.
+    /// Creates a database on a dedicated server, with a pool of size `connections` for the test.
     pub async fn start(connections: u32) -> Self {
         let (host, sandbox) = Db::alone(connections).await;
         let options = Clone::clone(&*sandbox.pool.connect_options());
@@ -123,7 +124,7 @@ impl<Db: Hosted> OwnDatabase<Db> {
         }
     }
 
-    /// One that the inbox reaches through a proxy, which is sooner done than a server of its own.
+    /// Creates a database that the inbox reaches through a proxy. This is faster than starting a server.
     pub async fn behind_a_proxy(connections: u32) -> Self {
         let (host, sandbox, options) = Db::behind_a_proxy(connections).await;
         Self {
@@ -136,7 +137,7 @@ impl<Db: Hosted> OwnDatabase<Db> {
 }
 
 impl<Db: TestDatabase> OwnDatabase<Db> {
-    /// A pool for the inbox, which an outage leaves without a connection; the test's own would hide the outage from it.
+    /// Returns a pool for the inbox that loses all connections in an outage. The test's pool would hide the outage.
     #[must_use]
     pub fn pool(&self, connections: u32) -> Pool<Db> {
         let folder = match &self.host {
@@ -146,7 +147,7 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         let pool = PoolOptions::new()
             .max_connections(connections)
             .acquire_timeout(Duration::from_secs(1))
-            // A server ends its sessions itself.
+            // Only SQLite needs this, because a server closes its sessions when it stops.
             .before_acquire(move |_, _| {
                 let is_there = folder.as_ref().is_none_or(|folder| folder.exists());
                 Box::pin(std::future::ready(Ok(is_there)))
@@ -160,11 +161,7 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its server.
-    ///
-    /// # Panics
-    ///
-    /// When the database has none of its own.
+    /// Returns the dedicated server. Panics if there is none.
     #[must_use]
     pub fn server(&self) -> &OwnServer {
         match &self.host {
@@ -173,12 +170,8 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         }
     }
 
-    /// Takes it away from whoever does not work with it at this moment. A server ends all sessions; whoever has SQLite's
-    /// file open goes on with it wherever it is.
-    ///
-    /// # Panics
-    ///
-    /// When that is not possible.
+    /// Makes the database unavailable immediately. A server closes all sessions, but open SQLite connections keep
+    /// working.
     pub fn stop_at_once(&self) {
         match &self.host {
             Host::Server(server) => block_in_place(|| server.stop()),
@@ -189,12 +182,10 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         }
     }
 
-    /// Takes it away in an orderly way, until [`again`](Self::again). SQLite's file goes when no worker has it open any
-    /// more, because whoever has a file open can go on with it wherever it is: nothing may be published meanwhile.
+    /// Makes the database unavailable until [`again`](Self::again) is called.
     ///
-    /// # Panics
-    ///
-    /// When that is not possible.
+    /// An open SQLite file stays usable after it is moved, so this first waits until no worker has it open. Do not
+    /// publish during that wait.
     pub async fn stop(&self) {
         if matches!(self.host, Host::Folder { .. }) {
             eventually("no worker has the file open", || async {
@@ -208,20 +199,12 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         self.stop_at_once();
     }
 
-    /// Kills the server, until [`again`](Self::again).
-    ///
-    /// # Panics
-    ///
-    /// When the database has no server of its own.
+    /// Kills the dedicated server. [`again`](Self::again) restarts it.
     pub fn crash(&self) {
         block_in_place(|| self.server().crash());
     }
 
-    /// Brings it back.
-    ///
-    /// # Panics
-    ///
-    /// When it does not come back.
+    /// Makes the database available again.
     pub fn again(&self) {
         match &self.host {
             Host::Server(server) => block_in_place(|| server.again()),
@@ -232,12 +215,9 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         }
     }
 
-    /// Lets it answer no more, or no writer, until [`resume`](Self::resume). SQLite gives the lock when nobody has it: the
-    /// inbox must have come to rest before, or soon.
+    /// Makes the database unresponsive until [`resume`](Self::resume) is called.
     ///
-    /// # Panics
-    ///
-    /// When that is not possible.
+    /// On SQLite this takes the write lock, so the inbox must be idle or about to become idle.
     pub async fn pause(&self) {
         match &self.host {
             Host::Server(server) => block_in_place(|| server.pause()),
@@ -254,11 +234,7 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
         }
     }
 
-    /// Ends [`pause`](Self::pause).
-    ///
-    /// # Panics
-    ///
-    /// When that is not possible.
+    /// Undoes [`pause`](Self::pause).
     pub async fn resume(&self) {
         match &self.host {
             Host::Server(server) => block_in_place(|| server.resume()),

@@ -1,4 +1,4 @@
-//! A TCP proxy on loopback that fails on request, between an inbox and its server.
+//! A loopback TCP proxy that injects faults between an inbox and its server.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -16,41 +16,41 @@ use tokio::task::JoinHandle;
 
 use crate::database::{Sandbox, TestDatabase};
 
-/// COMMIT at the end of a simple query, and as its completion tag has it.
+/// Matches COMMIT at the end of a simple query, and in its completion tag.
 const COMMIT: &[u8] = b"COMMIT\0";
-/// COMMIT with the next transaction behind it, of messages when a fence is before it, and else of what prepares a session.
+/// Matches a COMMIT that is followed by the next transaction. It commits messages only if a fence precedes it.
 const COMMIT_AND_GO_ON: &[u8] = b"COMMIT; RESET ALL";
 const FENCE: &[u8] = b"EXECUTE inbox_fence";
-/// What only work on a message has; until then a session is being prepared.
+/// Appears only once a session has finished its setup and processes messages.
 const WORK: &[u8] = b"EXECUTE inbox_";
 
-/// COMMIT as MariaDB gets it, and what only a connection has that was used for work on a message.
+/// MariaDB's equivalents of `COMMIT` and `WORK`.
 const XA_COMMIT: &[u8] = b"ONE PHASE";
 const XA_WORK: &[u8] = b"claim_nonce) VALUES";
 
-/// What is spoken through the proxy.
+/// The wire protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Language {
     Postgres,
     MySql,
 }
 
-/// What the proxy does to the next COMMIT that passes.
+/// A fault to inject at the next COMMIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AtCommit {
-    /// Cuts the connection before the server has seen it: the server rolls back.
+    /// Cuts the connection before the server receives the COMMIT, so the server rolls back.
     CutBefore,
-    /// Cuts the connection when the server has executed it, before the client sees the answer.
+    /// Cuts the connection after the server has committed, but before the client receives the response.
     CutAfter,
-    /// Lets nothing of this connection through any more, from before the server has seen it.
+    /// Freezes the connection before the server receives the COMMIT.
     FreezeBefore,
-    /// Lets nothing of this connection through any more, from after the server has executed it.
+    /// Freezes the connection after the server has committed, but before the client receives the response.
     FreezeAfter,
-    /// Lets the answer through, and then nothing of this connection any more.
+    /// Forwards the response, and then freezes the connection.
     FreezeBehind,
 }
 
-/// The proxy. It goes, and every connection with it, when it is dropped.
+/// The proxy. Dropping it closes all of its connections.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
@@ -61,9 +61,9 @@ pub struct FaultProxy {
 #[derive(Debug)]
 struct Control {
     plan: Mutex<Plan>,
-    /// Counts up when every open connection is to be cut.
+    /// Incremented to cut all open connections.
     cuts: watch::Sender<u64>,
-    /// Whether nothing gets through.
+    /// Whether all traffic is held.
     holding: watch::Sender<bool>,
 }
 
@@ -81,20 +81,12 @@ impl Control {
 }
 
 impl FaultProxy {
-    /// A proxy to the server at `target`; the COMMITs that it knows are those of PostgreSQL.
-    ///
-    /// # Panics
-    ///
-    /// When there is no free port.
+    /// Starts a proxy to the server at `target`. Faults at COMMIT assume PostgreSQL's protocol.
     pub async fn to(target: SocketAddr) -> Self {
         Self::between(target, Language::Postgres).await
     }
 
-    /// A proxy to the MariaDB at `target`.
-    ///
-    /// # Panics
-    ///
-    /// When there is no free port.
+    /// Starts a proxy to the MariaDB server at `target`.
     pub async fn to_mysql(target: SocketAddr) -> Self {
         Self::between(target, Language::MySql).await
     }
@@ -122,51 +114,51 @@ impl FaultProxy {
         }
     }
 
-    /// Where clients connect to.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Strikes at the next COMMITs, one after the other; later ones pass.
+    /// Injects one fault into each of the next COMMITs, in order. Later COMMITs pass.
     pub fn at_commits(&self, strikes: &[AtCommit]) {
         self.control.plan().at_commit.extend(strikes);
     }
 
-    /// How many connections are open.
+    /// Returns the number of open connections.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.control.cuts.receiver_count()
     }
 
-    /// How many COMMITs were struck.
+    /// Returns the number of COMMITs that were hit by a fault.
     #[must_use]
     pub fn struck(&self) -> usize {
         self.control.plan().struck
     }
 
-    /// Cuts every connection and closes new ones at once, until [`accept`](Self::accept).
+    /// Cuts all connections and closes new ones immediately, until [`accept`](Self::accept) is called.
     pub fn refuse(&self) {
         self.control.plan().refusing = true;
         self.cut();
     }
 
-    /// Ends [`refuse`](Self::refuse).
+    /// Undoes [`refuse`](Self::refuse).
     pub fn accept(&self) {
         self.control.plan().refusing = false;
     }
 
-    /// Cuts every connection that is open now, frozen ones too.
+    /// Cuts all open connections, including frozen ones.
     pub fn cut(&self) {
         self.control.cuts.send_modify(|cuts| *cuts += 1);
     }
 
-    /// Keeps everything back, on all connections, without closing any.
+    /// Holds all traffic without closing any connection.
     pub fn hold(&self) {
         self.control.holding.send_replace(true);
     }
 
-    /// Ends [`hold`](Self::hold): what was kept back goes on.
+    /// Undoes [`hold`](Self::hold), and forwards the held traffic.
     pub fn resume(&self) {
         self.control.holding.send_replace(false);
     }
@@ -181,7 +173,7 @@ impl Drop for FaultProxy {
 
 /// A database that is reached over TCP.
 pub trait Proxied: TestDatabase {
-    /// A proxy to the server of `sandbox`, and how its database is reached through it.
+    /// Starts a proxy to the server of `sandbox`, and returns the options for connecting through it.
     fn proxy_to(
         sandbox: &Sandbox<Self>,
     ) -> impl Future<Output = (FaultProxy, <Self::Connection as Connection>::Options)> + Send;
@@ -209,7 +201,7 @@ fn address(host: &str, port: u16) -> SocketAddr {
     format!("{host}:{port}").parse().expect("no address")
 }
 
-/// Copies both directions until one ends, the proxy cuts, or a strike says so.
+/// Copies in both directions until one side closes, or the proxy cuts the connection.
 async fn connection(
     client: TcpStream,
     target: SocketAddr,
@@ -223,7 +215,7 @@ async fn connection(
     };
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
-    // The strike that this connection's COMMIT met, for the direction of the answers.
+    // Tells the response direction which fault hit this connection's COMMIT.
     let (met, meets) = watch::channel(None);
     let requests = requests(from_client, to_server, language, &control, met);
     let answers = answers(from_server, to_client, language, &control, meets);
@@ -307,7 +299,7 @@ async fn answers(
         let _ = held.wait_for(|holding| !holding).await;
         let strike = *met.borrow();
         if let Some(strike) = strike {
-            // Of what comes between the COMMIT and its completion, nothing else reaches the client.
+            // Only `FreezeBehind` lets the response to the COMMIT reach the client.
             if strike == AtCommit::FreezeBehind {
                 to.write_all(&buffer[..n]).await?;
             }
@@ -330,11 +322,11 @@ async fn answers(
 }
 
 async fn freeze() {
-    // As a partition does: neither side hears anything. `FaultProxy::cut` ends it.
+    // Simulates a network partition, which lasts until `FaultProxy::cut`.
     tokio::time::sleep(Duration::MAX).await;
 }
 
-/// Finds the last answer of MariaDB to a text of statements that answer no rows.
+/// Finds MariaDB's last response to a multi-statement query that returns no rows.
 #[derive(Default)]
 struct LastAnswer(Vec<u8>);
 
@@ -346,7 +338,7 @@ impl LastAnswer {
             let Some(packet) = rest.get(..length) else {
                 return false;
             };
-            // An error ends it; behind OK and two numbers of one byte each is the status, with a bit for "more".
+            // An error ends the response. In an OK packet, two one-byte numbers precede the status and its "more" bit.
             let is_last = packet.first() == Some(&0xff)
                 || packet.get(3).is_none_or(|status| status & 0x08 == 0);
             self.0.drain(..4 + length);
@@ -358,7 +350,7 @@ impl LastAnswer {
     }
 }
 
-/// Finds words in a stream, also where they arrive in pieces.
+/// Finds a byte string in a stream, even if it is split across reads.
 struct Finder {
     word: &'static [u8],
     seen: Vec<u8>,

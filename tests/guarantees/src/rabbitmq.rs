@@ -1,4 +1,4 @@
-//! Queues on a real RabbitMQ, seen from outside the inbox.
+//! Creates and inspects queues on a real RabbitMQ server.
 
 use std::net::SocketAddr;
 
@@ -14,40 +14,36 @@ use tokio::net::TcpStream;
 use crate::environment::{environment, unique};
 use crate::waiting::eventually;
 
-/// After this time without a consumer the server removes a queue of the tests.
+/// How long the server keeps a test queue that has no consumer.
 const EXPIRES_MS: i32 = 10 * 60 * 1000;
 
-/// A queue of one test.
+/// The queue of one test.
 pub struct TestQueue {
-    /// Its name.
+    /// The queue name.
     pub name: String,
     url: String,
     publisher: RabbitMqPublisher,
-    /// A channel to its server, past the adapter.
+    /// A channel to the server that bypasses the adapter.
     pub channel: lapin::Channel,
     _connection: Connection,
 }
 
-/// What can be seen of a queue.
+/// A snapshot of a queue's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Messages that are not with a consumer.
+    /// The number of messages that are ready for delivery.
     pub ready: u32,
-    /// Consumers.
+    /// The number of consumers.
     pub consumers: u32,
 }
 
 impl TestQueue {
-    /// A new queue on the shared server.
+    /// Declares a queue on the shared server.
     pub async fn new(kind: QueueKind) -> Self {
         Self::on(&environment("AMQP_URL"), kind, &[]).await
     }
 
-    /// A new queue on the server at `url`, with more arguments.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not make it.
+    /// Declares a queue with extra arguments on the server at `url`.
     pub async fn on(url: &str, kind: QueueKind, more: &[(&str, AMQPValue)]) -> Self {
         let name = unique("q");
         let queue = Self::attach(url, name).await;
@@ -74,16 +70,12 @@ impl TestQueue {
         queue
     }
 
-    /// The same queue over a new connection, after a restart of its server.
+    /// Reconnects to the queue after a server restart.
     pub async fn after_restart(self) -> Self {
         Self::attach(&self.url, self.name).await
     }
 
-    /// A queue that is there already.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not answer.
+    /// Connects to an existing queue.
     pub async fn attach(url: &str, name: String) -> Self {
         let connection = Connection::connect(url, ConnectionProperties::default())
             .await
@@ -97,19 +89,19 @@ impl TestQueue {
         }
     }
 
-    /// What a source says that declares a queue like these.
+    /// Returns the declaration with which a source creates an equivalent queue.
     #[must_use]
     pub fn declaration(kind: QueueKind) -> Declaration {
         Declaration::new(kind).argument("x-expires", EXPIRES_MS)
     }
 
-    /// The queue as a source.
+    /// Returns a source for the queue.
     #[must_use]
     pub fn source(&self) -> RabbitMqSource {
         RabbitMq::new(&self.url).queue(&self.name)
     }
 
-    /// The queue as a source whose connection the server lists under the queue's name.
+    /// Returns a source whose connection is named after the queue.
     #[must_use]
     pub fn named_source(&self) -> RabbitMqSource {
         RabbitMq::new(&self.url)
@@ -117,11 +109,7 @@ impl TestQueue {
             .queue(&self.name)
     }
 
-    /// The queue as a source that connects to a proxy.
-    ///
-    /// # Panics
-    ///
-    /// When the server's address is in another form than the tests' server has it.
+    /// Returns a source that connects through a proxy.
     #[must_use]
     pub fn source_through(&self, proxy: SocketAddr) -> RabbitMqSource {
         let (user, place) = self.url.rsplit_once('@').expect("no user in the url");
@@ -129,11 +117,7 @@ impl TestQueue {
         RabbitMq::new(format!("{user}@{proxy}/{vhost}")).queue(&self.name)
     }
 
-    /// Where its server listens.
-    ///
-    /// # Panics
-    ///
-    /// When the server's address is in another form than the tests' server has it.
+    /// Returns the server's address.
     #[must_use]
     pub fn server(&self) -> SocketAddr {
         let (_, place) = self.url.rsplit_once('@').expect("no user in the url");
@@ -142,10 +126,6 @@ impl TestQueue {
     }
 
     /// Publishes a message and waits for the confirm.
-    ///
-    /// # Panics
-    ///
-    /// When it is not confirmed.
     pub async fn publish(&self, message: Envelope) {
         self.publisher
             .publish(&self.name, &message)
@@ -154,10 +134,6 @@ impl TestQueue {
     }
 
     /// Publishes empty messages `m-1`, `m-2`, .. in order, without waiting for the server's disk.
-    ///
-    /// # Panics
-    ///
-    /// When the connection is lost.
     pub async fn fill(&self, messages: usize) {
         for n in 1..=messages {
             let id = BasicProperties::default().with_message_id(format!("m-{n}").into());
@@ -169,11 +145,7 @@ impl TestQueue {
         }
     }
 
-    /// What is to be seen of it now.
-    ///
-    /// # Panics
-    ///
-    /// When the queue is gone.
+    /// Returns the queue's current state.
     pub async fn seen(&self) -> Seen {
         let options = QueueDeclareOptions {
             passive: true,
@@ -190,7 +162,7 @@ impl TestQueue {
         }
     }
 
-    /// Waits until `consumers` consume it.
+    /// Waits until the queue has this number of consumers.
     pub async fn until_consumed_by(&self, consumers: u32) {
         eventually("the consumers of the queue", || async {
             self.seen().await.consumers == consumers
@@ -198,18 +170,13 @@ impl TestQueue {
         .await;
     }
 
-    /// The messages left when nobody consumes any more: with its last consumer gone, what was not acked is
-    /// ready again.
+    /// Waits until all consumers are gone, and counts the remaining messages, including those that were requeued.
     pub async fn left(&self) -> u32 {
         self.until_consumed_by(0).await;
         self.seen().await.ready
     }
 
-    /// Takes one message away: its id.
-    ///
-    /// # Panics
-    ///
-    /// When the queue is gone.
+    /// Removes one message and returns its id.
     pub async fn take(&self) -> Option<String> {
         let got = self
             .channel
@@ -227,13 +194,9 @@ impl std::fmt::Debug for TestQueue {
     }
 }
 
-/// Lets the server close the connections of this name, through its management interface.
-///
-/// # Panics
-///
-/// When there is none within 20 seconds, or the server refuses.
+/// Closes the connections with this name through the management API.
 pub async fn close_connections(name: &str) {
-    // The list is a little behind.
+    // The server updates its list with a delay.
     eventually("the connection in the server's list", || async {
         !connections_of(name).await.is_empty()
     })
@@ -244,7 +207,7 @@ pub async fn close_connections(name: &str) {
     }
 }
 
-/// The server's own names of the connections that their client called `name`.
+/// Returns the server's names for the connections that the client named `name`.
 async fn connections_of(name: &str) -> Vec<String> {
     let listing = management("GET", "/api/connections", "").await;
     let list: serde_json::Value = serde_json::from_str(&listing).expect("no list");
@@ -256,7 +219,7 @@ async fn connections_of(name: &str) -> Vec<String> {
         .collect()
 }
 
-/// Makes a user who may read all queues and write to what matches `write`, or changes that user's password.
+/// Creates or updates a user who can read all queues and write to resources that match `write`.
 pub async fn put_user(name: &str, password: &str, write: &str) {
     let user = serde_json::json!({"password": password, "tags": ""});
     management("PUT", &format!("/api/users/{name}"), &user.to_string()).await;
@@ -269,13 +232,13 @@ pub async fn put_user(name: &str, password: &str, write: &str) {
     .await;
 }
 
-/// One request to the management interface; the body of its answer.
+/// Sends a request to the management API, and returns the response body.
 async fn management(method: &str, path: &str, body: &str) -> String {
     let url = environment("RABBITMQ_MANAGEMENT_URL");
     let rest = url.strip_prefix("http://").expect("not http");
     let (user, host) = rest.rsplit_once('@').expect("no user");
     let mut stream = TcpStream::connect(host).await.expect("no management");
-    // 1.0: the body comes in one piece and ends with the connection.
+    // With HTTP/1.0, the body is not chunked and ends when the connection closes.
     let request = format!(
         "{method} {path} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Basic {}\r\nContent-Length: {}\r\n\r\n{body}",
         base64(user.as_bytes()),

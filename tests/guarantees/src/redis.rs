@@ -1,4 +1,4 @@
-//! A stream of Redis for one test, and commands for its server.
+//! Creates and inspects streams on a real Redis server.
 
 use std::net::SocketAddr;
 
@@ -12,22 +12,22 @@ use crate::orders::order;
 /// The consumer group of every test.
 pub const GROUP: &str = "billing";
 
-/// A stream with the group [`GROUP`]. Its methods panic when the server refuses.
+/// A stream with the group [`GROUP`].
 #[derive(Debug)]
 pub struct TestStream {
-    /// Its server.
+    /// The server's URL.
     pub url: String,
-    /// Its key.
+    /// The stream's key.
     pub key: String,
 }
 
 impl TestStream {
-    /// An empty one on the shared server.
+    /// Creates an empty stream on the shared server.
     pub async fn new() -> Self {
         Self::on(environment("REDIS_URL")).await
     }
 
-    /// An empty one on the server at `url`.
+    /// Creates an empty stream on the server at `url`.
     pub async fn on(url: String) -> Self {
         let key = unique("orders");
         let stream = Self { url, key };
@@ -35,19 +35,19 @@ impl TestStream {
         stream
     }
 
-    /// Where its server listens.
+    /// Returns the server's address.
     #[must_use]
     pub fn server(&self) -> SocketAddr {
         self.url.trim_start_matches("redis://").parse().unwrap()
     }
 
-    /// The source of the consumer `me`.
+    /// Returns a source for the consumer `me`.
     #[must_use]
     pub fn source(&self) -> RedisSource {
         self.source_at(self.server())
     }
 
-    /// The same through a proxy.
+    /// Returns a source that connects to `address`, such as a proxy.
     #[must_use]
     pub fn source_at(&self, address: SocketAddr) -> RedisSource {
         let broker = Redis::new(format!("redis://{address}"));
@@ -62,7 +62,7 @@ impl TestStream {
         }
     }
 
-    /// Answers a command, in which `$key` and `$group` stand for these. It connects anew, so restarts do not matter.
+    /// Runs a command after substituting `$key` and `$group`. Each call reconnects, so it works after a restart.
     pub async fn ask<T: FromRedisValue>(&self, line: &str) -> T {
         let patient = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
@@ -78,18 +78,18 @@ impl TestStream {
             .expect(&line)
     }
 
-    /// [`ask`](Self::ask) without the answer.
+    /// Like [`ask`](Self::ask), but discards the reply.
     pub async fn run(&self, line: &str) {
         self.ask::<()>(line).await;
     }
 
-    /// The pending entries, in order.
+    /// Returns the pending entries, in order.
     pub async fn pending(&self) -> Vec<redis::streams::StreamPendingId> {
         let pending: StreamPendingCountReply = self.ask("XPENDING $key $group - + 1000").await;
         pending.ids
     }
 
-    /// How many entries are pending or unread.
+    /// Counts the entries that are pending or unread.
     pub async fn left(&self) -> u64 {
         let info: StreamInfoGroupsReply = self.ask("XINFO GROUPS $key").await;
         let group = &info.groups[0];

@@ -1,4 +1,4 @@
-//! What a client asks a PostgreSQL server, round trip by round trip, as it passes a [`Tap`].
+//! Records the round trips between a client and PostgreSQL as they pass a [`Tap`].
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -6,29 +6,29 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::tap::{From, Listener, Tap};
 
-/// What a client sent before it waited: until the server says that it is ready again, nothing more goes out.
+/// Everything that a client sent before it waited for the server to be ready again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoundTrip {
-    /// The texts of queries, of statements that were run, and of those that were only prepared.
+    /// The SQL of all queries and statements, including those that were only prepared.
     pub asked: Vec<String>,
     /// How many statements the server completed.
     pub statements: usize,
 }
 
 impl RoundTrip {
-    /// Whether any text contains this.
+    /// Returns `true` if any of the SQL contains `part`.
     #[must_use]
     pub fn says(&self, part: &str) -> bool {
         self.asked.iter().any(|text| text.contains(part))
     }
 }
 
-/// The round trips of all connections, in order. The one that opens a connection is not among them.
+/// The round trips of all connections, in order, excluding the startup handshake.
 #[derive(Debug, Clone, Default)]
 pub struct RoundTrips(Arc<Mutex<Vec<RoundTrip>>>);
 
 impl RoundTrips {
-    /// A proxy to the server at `target` that notes them.
+    /// Starts a recording proxy to the server at `target`.
     pub async fn tap(&self, target: SocketAddr) -> Tap {
         let trips = self.clone();
         Tap::to(target, move || Conversation {
@@ -39,20 +39,20 @@ impl RoundTrips {
             prepared: HashMap::new(),
             bound: String::new(),
             asking: RoundTrip::default(),
-            // The start itself.
+            // The startup handshake.
             awaited: 1,
             counts: false,
         })
         .await
     }
 
-    /// What passed since the last [`take`](Self::take).
+    /// Returns the round trips since the last [`take`](Self::take).
     #[must_use]
     pub fn seen(&self) -> Vec<RoundTrip> {
         self.lock().clone()
     }
 
-    /// What passed since the last call.
+    /// Removes and returns the recorded round trips.
     #[must_use]
     pub fn take(&self) -> Vec<RoundTrip> {
         std::mem::take(&mut *self.lock())
@@ -72,9 +72,9 @@ struct Conversation {
     prepared: HashMap<String, String>,
     bound: String,
     asking: RoundTrip,
-    /// How often the server has still to say that it is ready.
+    /// The number of outstanding `ReadyForQuery` messages.
     awaited: usize,
-    /// Whether what is asked now is more than the start.
+    /// Whether the current round trip is more than the startup handshake.
     counts: bool,
 }
 
@@ -133,7 +133,7 @@ impl Conversation {
             // ReadyForQuery
             b'Z' => {
                 self.awaited = self.awaited.saturating_sub(1);
-                // Sent together, waited for together.
+                // Pipelined requests count as one round trip.
                 if self.awaited == 0 && std::mem::take(&mut self.counts) {
                     self.trips.lock().push(std::mem::take(&mut self.asking));
                 }
@@ -143,7 +143,7 @@ impl Conversation {
     }
 }
 
-/// Kind and body of a whole message.
+/// Removes one complete message, and returns its type and body.
 fn take_message(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     let length = u32::from_be_bytes(*bytes.get(1..)?.first_chunk::<4>()?) as usize;
     if bytes.len() <= length {
@@ -153,7 +153,7 @@ fn take_message(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some((message[0], message[5..].to_vec()))
 }
 
-/// The first message has no kind. An inquiry after encryption is not what these tests speak.
+/// The startup message has no type byte. TLS negotiation is not supported.
 fn take_start(bytes: &mut Vec<u8>) -> bool {
     const VERSION_3: u32 = 196_608;
     let Some([length, version]) = bytes

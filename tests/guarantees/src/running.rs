@@ -1,4 +1,4 @@
-//! An inbox in the background of a test.
+//! Runs an inbox in the background of a test.
 
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Inbox, InboxDatabase, ShutdownReport};
@@ -28,11 +28,7 @@ impl Running {
         }
     }
 
-    /// Stops it and waits for its end.
-    ///
-    /// # Panics
-    ///
-    /// When it does not end within a minute.
+    /// Shuts the inbox down, and waits up to a minute for it to finish.
     pub async fn stop(mut self) -> ShutdownReport {
         drop(self.stop.take());
         TimeLimit::new(LIMIT)

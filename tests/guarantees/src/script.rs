@@ -1,4 +1,4 @@
-//! Handlers that do what a test tells them, message by message.
+//! Handlers that follow a separate script for each message.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -18,36 +18,36 @@ use crate::orders::order;
 use crate::running::Running;
 use crate::waiting::all_acked;
 
-/// One thing that a handler does after it has billed its message.
+/// An action that a handler takes after billing its message.
 #[derive(Debug, Clone)]
 pub enum Step {
-    /// Runs SQL and goes on whatever the database answers; the answer is noted.
+    /// Runs SQL, records the result, and ignores any error.
     Swallow(String),
     /// Runs SQL and returns its error.
     Run(String),
     /// Returns an error.
     Fail(&'static str),
-    /// Runs SQL, and hides its error in one that has no `source()`.
+    /// Runs SQL, and wraps its error in one that has no `source()`.
     RunHidden(String),
-    /// Sends SQL and soon waits for its answer no more.
+    /// Sends SQL, and drops the future after a short wait.
     Abandon(String),
     /// Panics.
     Panic(&'static str),
-    /// Waits for something that is not the database.
+    /// Sleeps without using the database.
     Sleep(Duration),
 }
 
-/// [`Step::Swallow`]
+/// Creates a [`Step::Swallow`].
 pub fn swallow(sql: impl Into<String>) -> Step {
     Step::Swallow(sql.into())
 }
 
-/// [`Step::Run`]
+/// Creates a [`Step::Run`].
 pub fn run(sql: impl Into<String>) -> Step {
     Step::Run(sql.into())
 }
 
-/// What handlers are to do, and what they saw. Clones are the same script.
+/// The steps for each message, and a record of their results. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Script(Arc<Mutex<State>>);
 
@@ -59,19 +59,19 @@ struct State {
 }
 
 impl Script {
-    /// In every run for this message.
+    /// Sets the steps for every run of a message.
     #[must_use]
     pub fn always(self, id: &str, steps: impl IntoIterator<Item = Step>) -> Self {
         self.first(id, [steps.into_iter().collect()])
     }
 
-    /// In the first run for this message; later ones only bill.
+    /// Sets the steps for the first run of a message. Later runs only bill.
     #[must_use]
     pub fn once(self, id: &str, steps: impl IntoIterator<Item = Step>) -> Self {
         self.first(id, [steps.into_iter().collect(), Vec::new()])
     }
 
-    /// In the first runs for this message, one after the other; later ones are like the last.
+    /// Sets the steps for each of the first runs of a message. Later runs repeat the last entry.
     #[must_use]
     pub fn first(self, id: &str, runs: impl IntoIterator<Item = Vec<Step>>) -> Self {
         self.change(|state| {
@@ -82,34 +82,27 @@ impl Script {
         self
     }
 
-    /// How often the handler was entered for this message.
+    /// Returns how often the handler ran for a message.
     #[must_use]
     pub fn runs(&self, id: &str) -> usize {
         self.starts(id).len()
     }
 
-    /// When the handler was entered for this message.
+    /// Returns the start time of each run for a message.
     #[must_use]
     pub fn starts(&self, id: &str) -> Vec<Instant> {
         self.change(|state| state.starts.get(id).cloned().unwrap_or_default())
     }
 
-    /// What the database answered to the statements of this message, in order: the first column of the last
-    /// row, "" for none, or the code of its error behind "error ".
+    /// Returns the result of each statement that ran for a message, in order.
+    ///
+    /// A result is the first column of the last row, "" if there are no rows, or "error " followed by the error code.
     #[must_use]
     pub fn answers(&self, id: &str) -> Vec<String> {
         self.change(|state| state.answers.get(id).cloned().unwrap_or_default())
     }
 
-    /// Runs the steps of this message.
-    ///
-    /// # Errors
-    ///
-    /// As the steps say.
-    ///
-    /// # Panics
-    ///
-    /// As the steps say.
+    /// Runs the steps of a message, which may return an error or panic.
     pub async fn play<Db: ScriptDatabase>(
         &self,
         id: &MessageId,
@@ -178,7 +171,7 @@ impl Script {
 
 /// A database on which a handler can run any SQL.
 pub trait ScriptDatabase: InboxDatabase {
-    /// Runs SQL in the handler's transaction: the first column of the last row as text, or "".
+    /// Runs SQL in the handler's transaction. Returns the first column of the last row as text, or "".
     fn ask(
         tx: &mut Tx<Self>,
         sql: &str,
@@ -188,7 +181,7 @@ pub trait ScriptDatabase: InboxDatabase {
 impl ScriptDatabase for Postgres {
     async fn ask(tx: &mut Tx<Self>, sql: &str) -> Result<String, sqlx::Error> {
         let rows = tx.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
-        // A simple query's answers are text, whatever their type.
+        // A simple query returns every type as text.
         let text = rows.last().map(|row| {
             row.try_get_raw(0)
                 .ok()
@@ -201,7 +194,7 @@ impl ScriptDatabase for Postgres {
 impl ScriptDatabase for MySql {
     async fn ask(tx: &mut Tx<Self>, sql: &str) -> Result<String, sqlx::Error> {
         let rows = tx.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
-        // A simple query's answers are text, whatever their type.
+        // A simple query returns every type as text.
         let text = rows
             .last()
             .and_then(|row| row.try_get_unchecked::<Vec<u8>, _>(0).ok());
@@ -219,24 +212,20 @@ impl ScriptDatabase for Sqlite {
     }
 }
 
-/// One worker whose handler follows a script.
+/// An inbox with one worker, whose handler follows a script.
 #[derive(Debug)]
 pub struct Stage {
-    /// Where the messages come from, in the queue `orders`.
+    /// The broker. The inbox consumes its queue `orders`.
     pub broker: MemoryBroker,
-    /// What its handler does and saw.
+    /// The handler's script.
     pub script: Script,
-    /// Its counts and its health.
+    /// The inbox's counters and health.
     pub monitor: Monitor,
     running: Running,
 }
 
 impl Stage {
-    /// Starts it.
-    ///
-    /// # Panics
-    ///
-    /// When the configuration is refused.
+    /// Builds and starts the inbox.
     pub async fn start<H: Handler<Db: InboxDatabase>>(
         pool: &Pool<H::Db>,
         script: Script,
@@ -264,24 +253,24 @@ impl Stage {
         self.broker.publish("orders", order(id));
     }
 
-    /// Publishes a message and waits until the broker has nothing left.
+    /// Publishes a message and waits until all messages are acked.
     pub async fn deliver(&self, id: &str) {
         self.publish(id);
         all_acked(&self.broker).await;
     }
 
-    /// How often a message was acked.
+    /// Returns how often a message was acked.
     #[must_use]
     pub fn acks(&self, id: &str) -> usize {
         let verdicts = self.verdicts(id);
         verdicts.iter().filter(|v| **v == Disposition::Ack).count()
     }
 
-    /// How the deliveries of a message were settled, in order.
+    /// Returns how each delivery of a message was settled, in order.
     ///
     /// # Panics
     ///
-    /// When one was settled twice, or with a token of somebody else.
+    /// Panics if a delivery was settled twice, or with another assignment's token.
     #[must_use]
     pub fn verdicts(&self, id: &str) -> Vec<Disposition> {
         let settled = self.broker.settled();
@@ -296,7 +285,7 @@ impl Stage {
             .collect()
     }
 
-    /// Stops it.
+    /// Shuts the inbox down.
     pub async fn stop(self) {
         self.running.stop().await;
     }

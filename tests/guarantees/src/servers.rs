@@ -1,11 +1,11 @@
-//! Servers that one test may crash, pause and reconfigure because nobody else uses them.
+//! Dedicated servers that a test can crash, pause and reconfigure.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use crate::environment::{environment, unique};
 
-/// A server of one test; killed and deleted with this, unless it was started for the test by somebody else.
+/// The server of one test. Dropping it kills and deletes the server, unless it was [lent](Self::lent).
 #[derive(Debug)]
 pub struct OwnServer {
     name: &'static str,
@@ -16,21 +16,13 @@ pub struct OwnServer {
 }
 
 impl OwnServer {
-    /// Starts one of the servers that `tests/services` knows.
-    ///
-    /// # Panics
-    ///
-    /// When it does not come up.
+    /// Starts one of the servers that `tests/services` supports.
     #[must_use]
     pub fn start(name: &'static str) -> Self {
         Self::with(name, None)
     }
 
-    /// Starts one with the value of a variable that the script reads, such as `RABBITMQ_EXTRA_CONF`.
-    ///
-    /// # Panics
-    ///
-    /// When it does not come up.
+    /// Starts a server with an environment variable for `tests/services`, such as `RABBITMQ_EXTRA_CONF`.
     #[must_use]
     pub fn start_with(name: &'static str, variable: &'static str, value: &'static str) -> Self {
         Self::with(name, Some((variable, value)))
@@ -48,7 +40,7 @@ impl OwnServer {
         server
     }
 
-    /// One that runs in `folder` already, for this program alone. Whoever started it also deletes it.
+    /// Takes exclusive use of a server that already runs in `folder`. The program that started it must delete it.
     #[must_use]
     pub fn lent(name: &'static str, folder: impl Into<PathBuf>) -> Self {
         Self {
@@ -60,47 +52,42 @@ impl OwnServer {
         }
     }
 
-    /// Starts it again, on the same port and with the same data, after [`stop`](Self::stop) or
-    /// [`crash`](Self::crash).
+    /// Restarts the server after [`stop`](Self::stop) or [`crash`](Self::crash), with the same port and data.
     pub fn again(&self) {
         self.command("start");
     }
 
-    /// Kills it, and starts it again with another value of a variable that the script reads.
+    /// Kills the server, and restarts it with a new value of an environment variable.
     pub fn restart_with(&mut self, variable: &'static str, value: &'static str) {
         self.crash();
         self.settings = Some((variable, value));
         self.again();
     }
 
-    /// Shuts it down in an orderly way.
+    /// Shuts the server down gracefully.
     pub fn stop(&self) {
         self.command("stop");
     }
 
-    /// Kills it.
+    /// Kills the server.
     pub fn crash(&self) {
         self.command("crash");
     }
 
-    /// Stops its processes where they are; its connections stay open.
+    /// Suspends the server's processes. Connections stay open.
     pub fn pause(&self) {
         self.command("pause");
     }
 
-    /// Ends [`pause`](Self::pause).
+    /// Undoes [`pause`](Self::pause).
     pub fn resume(&self) {
         self.command("resume");
     }
 
-    /// An address of it, by the name that the test command uses for the shared servers.
-    ///
-    /// # Panics
-    ///
-    /// When the server has no such address.
+    /// Returns the server's value of an address variable, such as `POSTGRES_URL`.
     #[must_use]
     pub fn url(&self, variable: &str) -> String {
-        // The script quotes for a shell, so a shell reads it.
+        // The script's output is shell-quoted, so a shell must parse it.
         let output = Command::new("bash")
             .arg("-c")
             .arg(r#"unset "$2"; eval "$("$0" env "$1")"; printf %s "${!2}""#)

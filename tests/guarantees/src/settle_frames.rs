@@ -1,20 +1,20 @@
-//! The AMQP frames by which a client settles deliveries, as they pass a [`Tap`].
+//! Records the AMQP frames that settle deliveries, as they pass a [`Tap`].
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::tap::{From, Listener, Tap};
 
-/// One of these frames.
+/// A frame that settles deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SettleFrame {
-    /// One delivery is done.
+    /// Acks one delivery.
     Ack(u64),
-    /// Everything unsettled up to this tag is done.
+    /// Acks all unsettled deliveries up to this tag.
     AckUpTo(u64),
-    /// One delivery goes back to the queue.
+    /// Requeues one delivery.
     Nack(u64),
-    /// Anything else that settles, which no adapter of ours may send.
+    /// Any other method that settles a delivery. The adapter must never send one.
     Other(u16),
 }
 
@@ -23,7 +23,7 @@ pub enum SettleFrame {
 pub struct SettleFrames(Arc<Mutex<Vec<SettleFrame>>>);
 
 impl SettleFrames {
-    /// A proxy to the broker at `target` that notes these frames.
+    /// Starts a recording proxy to the broker at `target`.
     pub async fn tap(&self, target: SocketAddr) -> Tap {
         let frames = self.clone();
         Tap::to(target, move || Frames {
@@ -34,13 +34,13 @@ impl SettleFrames {
         .await
     }
 
-    /// What passed until now.
+    /// Returns the frames since the last [`take`](Self::take).
     #[must_use]
     pub fn seen(&self) -> Vec<SettleFrame> {
         self.lock().clone()
     }
 
-    /// What passed since the last call.
+    /// Removes and returns the recorded frames.
     #[must_use]
     pub fn take(&self) -> Vec<SettleFrame> {
         std::mem::take(&mut *self.lock())
@@ -58,9 +58,9 @@ struct Frames {
     greeted: bool,
 }
 
-/// "AMQP" and the version, before the first frame.
+/// The length of the protocol header: "AMQP" and the version.
 const GREETING: usize = 8;
-/// Kind, channel, length.
+/// The length of a frame header: type, channel and size.
 const HEAD: usize = 7;
 const METHOD: u8 = 1;
 const BASIC: u16 = 60;

@@ -1,4 +1,4 @@
-//! Queues on the emulator of SQS, and a proxy for the faults that only AWS has.
+//! Queues on the SQS emulator, and a proxy that simulates faults of the real service.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::environment::{environment, unique};
 use crate::http;
 use crate::waiting::eventually;
 
-/// The settings of a client for the emulator, or for a proxy before it.
+/// Returns the client configuration for the emulator, or for a proxy in front of it.
 #[must_use]
 pub fn config(endpoint: &str) -> Builder {
     Config::builder()
@@ -27,25 +27,25 @@ pub fn config(endpoint: &str) -> Builder {
         .endpoint_url(endpoint)
 }
 
-/// A queue of one test.
+/// The queue of one test.
 #[derive(Debug)]
 pub struct TestQueue {
-    /// Its URL.
+    /// The queue's URL.
     pub url: String,
-    /// Its ARN.
+    /// The queue's ARN.
     pub arn: String,
-    /// A client of its server.
+    /// A client for the queue's server.
     pub client: Client,
     endpoint: String,
 }
 
 impl TestQueue {
-    /// A new one on the shared server.
+    /// Creates a queue on the shared server.
     pub async fn new(attributes: &[(&str, &str)]) -> Self {
         Self::on(&environment("SQS_ENDPOINT"), attributes).await
     }
 
-    /// A new one.
+    /// Creates a queue on the server at `endpoint`.
     pub async fn on(endpoint: &str, attributes: &[(&str, &str)]) -> Self {
         let is_fifo = attributes.contains(&("FifoQueue", "true"));
         let name = unique("orders") + if is_fifo { ".fifo" } else { "" };
@@ -58,7 +58,7 @@ impl TestQueue {
         queue
     }
 
-    /// One that exists.
+    /// Connects to an existing queue.
     #[must_use]
     pub fn at(url: &str) -> Self {
         let (endpoint, name) = url.split_once("/000000000000/").unwrap();
@@ -70,20 +70,20 @@ impl TestQueue {
         }
     }
 
-    /// A source with a client of its own, since connections end with the runtime that made them.
+    /// Returns a source with a new client, because connections die with the runtime that opened them.
     #[must_use]
     pub fn source(&self) -> SqsSource {
         self.source_with(config(&self.endpoint))
     }
 
-    /// A source with short polls: the emulator goes on serving those of a process that was killed.
+    /// Returns a source with short polls, because the emulator keeps serving the polls of a killed process.
     #[must_use]
     pub fn source_with(&self, config: Builder) -> SqsSource {
         let sqs = Sqs::new(Client::from_conf(config.build()));
         sqs.queue(&self.url).wait_time(Duration::from_secs(1))
     }
 
-    /// Publishes in order.
+    /// Publishes messages in order.
     pub async fn publish(&self, messages: &[Envelope]) {
         let publisher = Sqs::new(self.client.clone()).publisher();
         for batch in messages.chunks(10) {
@@ -93,7 +93,7 @@ impl TestQueue {
         }
     }
 
-    /// How many messages it holds, visible or not.
+    /// Counts the messages in the queue, including invisible ones.
     pub async fn left(&self) -> u64 {
         let request = self.client.get_queue_attributes().queue_url(&self.url);
         let request = request
@@ -112,16 +112,16 @@ impl TestQueue {
 /// A request on its way to the shared server.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// Such as `ReceiveMessage`.
+    /// The action, such as `ReceiveMessage`.
     pub action: String,
-    /// How many of this action came before.
+    /// The number of earlier requests with the same action.
     pub earlier: usize,
-    /// Its parameters.
+    /// The request's parameters.
     pub body: Value,
 }
 
 impl Call {
-    /// The server's answer.
+    /// Forwards the request and returns the server's response.
     pub async fn forward(&self) -> Value {
         let target = format!("AmazonSQS.{}", self.action);
         let headers = [
@@ -134,7 +134,7 @@ impl Call {
     }
 }
 
-/// A proxy whose answers a test decides. It ends with the test's runtime.
+/// A proxy whose responses a test controls. It stops with the test's runtime.
 #[derive(Debug)]
 pub struct Meddler {
     endpoint: String,
@@ -142,7 +142,7 @@ pub struct Meddler {
 }
 
 impl Meddler {
-    /// An answer with a member `__type` is an error.
+    /// Starts the proxy. A response with a `__type` member is sent as an error.
     pub async fn start<F: Future<Output = Value> + Send + 'static>(
         answer: impl Fn(Call) -> F + Clone + Send + Sync + 'static,
     ) -> Self {
@@ -175,13 +175,13 @@ impl Meddler {
         Self { endpoint, calls }
     }
 
-    /// The settings of a client that goes through it.
+    /// Returns the configuration for a client that uses this proxy.
     #[must_use]
     pub fn config(&self) -> Builder {
         config(&self.endpoint)
     }
 
-    /// The entries of each request with this action so far.
+    /// Returns the entries of each request with this action so far.
     #[must_use]
     pub fn batches(&self, action: &str) -> Vec<Vec<Value>> {
         let calls = self.calls.lock().unwrap();

@@ -1,4 +1,4 @@
-//! A loopback proxy that changes nothing and lets a test see what passes.
+//! A loopback proxy that lets a test observe traffic without changing it.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,22 +9,22 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Who sent some bytes.
+/// The sender of some bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum From {
     /// The inbox.
     Client,
-    /// Its server.
+    /// The server.
     Server,
 }
 
-/// What looks at the bytes of one connection, in the order in which they pass.
+/// An observer of one connection's traffic.
 pub trait Listener: Send + 'static {
-    /// These pass next in this direction; a message may come in pieces.
+    /// Receives the next bytes in one direction. A protocol message may be split across calls.
     fn hear(&mut self, from: From, bytes: &[u8]);
 }
 
-/// Only passes on.
+/// A listener that ignores all traffic.
 #[derive(Debug)]
 pub struct Deaf;
 
@@ -32,7 +32,7 @@ impl Listener for Deaf {
     fn hear(&mut self, _from: From, _bytes: &[u8]) {}
 }
 
-/// The proxy. It goes, and every connection with it, when it is dropped.
+/// The proxy. Dropping it closes all of its connections.
 #[derive(Debug)]
 pub struct Tap {
     address: SocketAddr,
@@ -41,11 +41,7 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// A proxy to the server at `target`; each connection has a listener of its own.
-    ///
-    /// # Panics
-    ///
-    /// When there is no free port.
+    /// Starts a proxy to the server at `target`, with a new listener for each connection.
     pub async fn to<L: Listener>(
         target: SocketAddr,
         listener: impl Fn() -> L + Send + 'static,
@@ -67,13 +63,13 @@ impl Tap {
         }
     }
 
-    /// Where clients connect to.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Cuts every connection that is open now.
+    /// Cuts all open connections.
     pub fn cut(&self) {
         self.cuts.send_replace(());
     }
@@ -95,7 +91,7 @@ async fn connection<L: Listener>(
     let Ok(server) = TcpStream::connect(target).await else {
         return;
     };
-    // Neither side shall wait for the other's acknowledgement of small packets because of us.
+    // Disables Nagle's algorithm, so that the proxy does not delay small packets.
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
@@ -118,7 +114,7 @@ async fn copy<L: Listener>(
         if n == 0 {
             return Ok(());
         }
-        // Heard before it goes on: the other side cannot have answered yet.
+        // The listener runs first, so that it always sees a request before its response.
         listener
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -8,14 +8,10 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::TimeLimit;
 use tokio::task::block_in_place;
 
-/// How long a test waits for what has to happen.
+/// How long a test waits for an expected event.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 
-/// Waits until `condition` holds, for at most a minute.
-///
-/// # Panics
-///
-/// When it does not come to hold.
+/// Waits until `condition` holds. Panics after a minute.
 pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let mut time_limit = TimeLimit::new(LIMIT);
     while !condition().await {
@@ -24,11 +20,7 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: imp
     }
 }
 
-/// Holds a step of the path until `flag` is set, for at most a minute.
-///
-/// # Panics
-///
-/// When it is not set.
+/// Blocks at a fail point until `flag` is set. Panics after a minute.
 pub fn wait_for(flag: &AtomicBool) {
     let mut time_limit = TimeLimit::new(LIMIT);
     block_in_place(|| {
@@ -39,11 +31,7 @@ pub fn wait_for(flag: &AtomicBool) {
     });
 }
 
-/// Waits until everything that the in-memory broker has is acked.
-///
-/// # Panics
-///
-/// When nothing is acked for a minute.
+/// Waits until all messages in the in-memory broker are acked. Panics after a minute without an ack.
 pub async fn all_acked(broker: &MemoryBroker) {
     let mut acks = 0;
     while TimeLimit::new(LIMIT)

@@ -1,7 +1,7 @@
-//! What the framework allocates for a message, besides what the same work takes that is written by hand.
+//! Compares the library's allocations per message with those of a handwritten loop.
 //!
-//! Alone in its binary, on one thread: the counts are those of this work and nothing else.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+//! The test has its own binary and uses one thread, so that nothing else affects the counts.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 use std::alloc::System;
 use std::future::pending;
@@ -28,12 +28,12 @@ use tokio::sync::{Notify, oneshot};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// What the statements of the framework take more than those that one writes by hand: measured 8.3. They say more, in
-/// one text, and seven are the driver's description of an answer that by hand nobody asks for: what is known of the message.
+/// The extra allocations of the library's statements, measured at 8.3. Seven of them are the driver's description of
+/// the result with the message's state, which the handwritten loop does not query.
 const STATEMENTS: f64 = 9.0;
 
-/// What the runtime takes besides its statements, from the source to the ack: measured 6.0, of which
-/// three are this test's source. These bounds may only go down.
+/// The runtime's other allocations from source to ack, measured at 6.0. Three of them come from this test's source.
+/// Never raise these limits.
 const RUNTIME: f64 = 6.0;
 
 const MESSAGES: usize = 400;
@@ -52,7 +52,7 @@ async fn charge(
     Ok(())
 }
 
-/// Gives deliveries that were made before, and tells when all are acked.
+/// Yields prebuilt deliveries, and signals when all are acked.
 struct Prepared {
     deliveries: Mutex<Vec<Delivery>>,
     acks: Arc<Acks>,
@@ -133,7 +133,7 @@ impl Settle for Acks {
     }
 }
 
-/// All of it: source, queue, worker, ack.
+/// Measures the whole path: source, queue, worker and ack.
 async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let source = Prepared::of(messages);
     let acks = Arc::clone(&source.acks);
@@ -144,7 +144,7 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         .concurrency(1)
         .prefetch(16)
         .messages_per_transaction(1)
-        // What a poll allocates would grow with the time that the machine takes.
+        // Otherwise the allocations of polling would depend on the machine's speed.
         .poll_interval(Duration::from_secs(3600))
         .retention(Retention::forever());
     let inbox = inbox.build().await.unwrap();
@@ -159,7 +159,7 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     allocations(&counting)
 }
 
-/// The loop that one writes oneself, with the same promise: claim, handler, fence, commit on a held connection.
+/// Measures a handwritten loop with the same guarantee: claim, handler, fence and commit on one connection.
 async fn by_hand(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let counting = Region::new(ALLOCATOR);
     let mut conn = pool.acquire().await.unwrap();
@@ -185,7 +185,7 @@ async fn once(conn: &mut PgConnection, message: &Envelope) -> Result<(), Handler
     .await?;
     assert_eq!(claimed.rows_affected(), 1);
     let order: OrderPlaced = serde_json::from_slice(&message.payload).unwrap();
-    // What the framework's handlers do.
+    // The same work as the library's handler.
     let row = "INSERT INTO ledger (account, amount, msg_id) VALUES ($1, $2, $3)";
     sqlx::query(with_placeholders::<Postgres>(row))
         .bind(&order.account)
@@ -212,7 +212,7 @@ async fn once(conn: &mut PgConnection, message: &Envelope) -> Result<(), Handler
     Ok(())
 }
 
-/// The framework's own statements in a loop without its runtime.
+/// Measures the library's statements without its runtime.
 async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let options = TransactionOptions {
         isolation: Isolation::ReadCommitted,
@@ -285,7 +285,7 @@ fn allocations(counting: &Region<'_, System>) -> usize {
     change.allocations + change.reallocations
 }
 
-/// By what the count grows with each message: start and end do not count.
+/// Returns the allocations per additional message, which excludes startup and shutdown.
 async fn for_each<F: Future<Output = usize>>(name: &str, run: impl Fn(Vec<Envelope>) -> F) -> f64 {
     // The driver prepares its statements once.
     run(messages(&format!("{name}-warm"), 16)).await;
@@ -312,7 +312,7 @@ mod slow {
              {runtime:.1} more with its runtime"
         );
         println!("{told}");
-        // A message costs the runtime a whole number. The rest is start and stop, which differ a little between runs.
+        // The runtime allocates a whole number of times per message. The fraction is noise from startup and shutdown.
         assert!(
             statements <= STATEMENTS && runtime.round() <= RUNTIME,
             "{told}"

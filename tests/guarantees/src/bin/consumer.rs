@@ -1,7 +1,7 @@
-//! An inbox on RabbitMQ or Kafka in a process of its own: tests let it die, and start another one.
+//! Runs an inbox on RabbitMQ or Kafka in a separate process, so that tests can kill it and start another.
 //!
-//! Its one argument are [`Orders`] as JSON. It says on its output which steps it reaches. A line on its input
-//! ends a wait, the end of its input is the signal to shut down.
+//! The only argument is [`Orders`] as JSON. The process prints each fail point that it reaches. A line on stdin
+//! releases it from a fail point, and closing stdin shuts it down.
 
 use std::io::BufRead as _;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -20,14 +20,14 @@ use tokio::sync::oneshot;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Copies of a message that one process works on at a time.
+/// The number of unacknowledged deliveries per process.
 const PREFETCH: usize = 8;
 
-/// The same where many messages wait.
+/// The prefetch when there is a backlog.
 const PREFETCH_UNDER_LOAD: usize = 24;
 
 on_each_database! {
-    /// Books as the cases have it.
+    /// Bills the order, and injects the faults that [`Orders`] specifies.
     #[inbox_handler(consumer = "billing")]
     async fn charge(
         order: OrderPlaced,
@@ -38,7 +38,7 @@ on_each_database! {
         say(format_args!("entered {id}"));
         bill!(Db, order, id, tx);
         if orders.killer.as_deref() == Some(id.as_str()) {
-            // Beside whatever else is in work.
+            // Gives other messages time to be in flight too.
             tokio::time::sleep(Duration::from_millis(50)).await;
             die();
         }
@@ -46,7 +46,7 @@ on_each_database! {
             say(format_args!("in a statement {id}"));
             sqlx::query::<Db>(long_statement(<Db as sqlx::Database>::NAME)).execute(&mut *tx).await?;
         }
-        // Long enough for the others to meet the claim.
+        // Long enough for the other copies to block on the claim.
         tokio::time::sleep(Duration::from_millis(if orders.under_load { 2 } else { 200 })).await;
         if let Some(file) = &orders.first_fails
             && std::fs::File::create_new(file).is_ok()
@@ -56,7 +56,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// The same from the database.
+    /// Like `charge`, in stored mode.
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 3)]
     async fn charge_later(
         order: OrderPlaced,
@@ -67,7 +67,7 @@ on_each_database! {
         charge(order, tx, id, orders).await
     }
 
-    /// The other consumer of the same messages.
+    /// A second consumer of the same messages.
     #[inbox_handler(consumer = "notifications")]
     async fn notify(
         order: OrderPlaced,
@@ -104,7 +104,7 @@ on_each_database! {
             .state(Arc::clone(&orders))
             .prefetch(if orders.under_load { PREFETCH_UNDER_LOAD } else { PREFETCH })
             .claim_timeout(Duration::from_secs(5))
-            // What fails here is tried by another copy, and not parked.
+            // With `first_fails`, the failed message must not be parked, because another copy retries it.
             .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 })))
             .shutdown_timeout(Duration::from_secs(if orders.no_grace { 0 } else { 25 }))
             .on_fail_point(hook);
@@ -127,7 +127,7 @@ on_each_database! {
     }
 }
 
-/// A statement that takes a minute or longer.
+/// Returns a statement that runs for at least a minute.
 fn long_statement(database: &str) -> &'static str {
     match database {
         "PostgreSQL" => "SELECT pg_sleep(60)",
@@ -139,7 +139,7 @@ fn long_statement(database: &str) -> &'static str {
     }
 }
 
-/// Waits that end together, once.
+/// A one-time latch that releases all waiting threads.
 #[derive(Clone, Default)]
 struct Go(Arc<(Mutex<bool>, Condvar)>);
 
@@ -155,7 +155,7 @@ impl Go {
     }
 }
 
-/// Reads the input: the shutdown, and the end of waits.
+/// Reads stdin, and returns the shutdown signal and the latch.
 fn listen() -> (oneshot::Receiver<()>, Go) {
     let go = Go::default();
     let (shut_down, shutdown) = oneshot::channel();
@@ -178,7 +178,7 @@ async fn main() -> Result<(), Failure> {
         .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned()))
         .with_writer(std::io::stderr)
         .init();
-    // SIGXFSZ: a file that may not grow is an error of whoever writes to it, and ends nobody.
+    // Catches SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the process.
     let _caught = signal(SignalKind::from_raw(25))?;
     let orders = std::env::args().nth(1).ok_or("orders as JSON, please")?;
     let orders: Arc<Orders> = Arc::new(serde_json::from_str(&orders)?);

@@ -2,8 +2,9 @@
 
 /// Repeats its items in the modules `postgres`, `mysql` and `sqlite`, where `Db` is the database.
 ///
-/// A first line `slow: mysql, sqlite;` puts those two copies in the second tier, as `slow_mysql` and `slow_sqlite`. Use it
-/// unless the tests prove a guarantee that each database keeps in its own way, such as the claim, the fence or a lease.
+/// A first line `slow: mysql, sqlite;` puts those two copies in the second tier, as `slow_mysql` and `slow_sqlite`. Use
+/// it unless the tests cover a guarantee that each database implements differently, such as the claim, the fence or a
+/// lease.
 #[macro_export]
 macro_rules! on_each_database {
     (slow: mysql, sqlite; $($body:tt)*) => {

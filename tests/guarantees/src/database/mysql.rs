@@ -1,6 +1,7 @@
-//! A test's database on MariaDB or MySQL.
+//! Test databases on MariaDB or MySQL.
 //!
-//! Where their SQL differs, tests write both: only MariaDB runs `/*M! .. */`, and only MySQL `/*!80000 .. */`.
+//! Where their SQL differs, tests include both forms: only MariaDB runs `/*M! .. */`, and only MySQL runs `/*!80000 ..
+//! */`.
 
 use std::time::Duration;
 
@@ -13,11 +14,7 @@ use crate::environment::{environment, unique};
 use crate::waiting::{LIMIT, eventually};
 
 impl Sandbox<MySql> {
-    /// An empty database on the server with this address.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not make it.
+    /// Creates an empty database on the server at `address`.
     pub async fn on_mysql_server(address: &str, connections: u32) -> Self {
         let server: MySqlConnectOptions = address.parse().expect("the server's address is none");
         let name = unique("t");
@@ -40,17 +37,13 @@ impl Sandbox<MySql> {
         }
     }
 
-    /// Whether the server is MariaDB, and not MySQL.
+    /// Returns `true` for MariaDB and `false` for MySQL.
     pub async fn is_mariadb(&self) -> bool {
         MySql::number(&self.pool, "SELECT VERSION() LIKE '%MariaDB%'").await == 1
     }
 }
 
-/// A pool on a database of MariaDB or MySQL.
-///
-/// # Panics
-///
-/// When the server does not answer.
+/// Connects a pool to a MariaDB or MySQL database.
 pub async fn mysql_pool(options: MySqlConnectOptions, connections: u32) -> Pool<MySql> {
     MySqlPoolOptions::new()
         .max_connections(connections)
@@ -76,7 +69,7 @@ impl TestDatabase for MySql {
     same_on_each_database!();
 
     async fn until_one_waits(pool: &Pool<Self>) {
-        // The server's own list of locks is a copy that gets old while one looks at it often. Nothing else takes as long.
+        // The server's lock list is a cache that frequent polling keeps stale. Only a lock wait takes this long.
         let waiting = "SELECT COUNT(*) FROM /*M! information_schema.PROCESSLIST */ \
                        /*!80000 performance_schema.processlist */ WHERE DB = DATABASE() \
                        AND ID <> CONNECTION_ID() AND INFO IS NOT NULL AND /*M! TIME_MS > 200 */ /*!80000 TIME > 1 */";
@@ -102,7 +95,7 @@ impl TestDatabase for MySql {
     }
 
     async fn bytes(pool: &Pool<Self>, sql: &str) -> Vec<Vec<u8>> {
-        // As text of the protocol, whatever the type is.
+        // The text protocol returns every type as text.
         let rows: Vec<MySqlRow> = pool
             .fetch_all(sqlx::raw_sql(AssertSqlSafe(sql)))
             .await
@@ -117,11 +110,11 @@ impl TestDatabase for MySql {
         let mut all = Vec::new();
         for _ in 0..pool.size() {
             let mut conn = pool.acquire().await.expect("a connection");
-            // Committed by itself outside a transaction.
+            // Autocommits if no transaction is open.
             conn.execute("UPDATE accounts SET balance = balance")
                 .await
                 .expect("a connection that can write");
-            // Refused inside a transaction.
+            // Fails inside a transaction.
             conn.execute("SET TRANSACTION READ WRITE; COMMIT")
                 .await
                 .expect("a connection outside any transaction");
@@ -138,8 +131,8 @@ impl TestDatabase for MySql {
             all.push(conn);
         }
         drop(all);
-        // An open transaction holds on to the tables that it has read or written. The server's own list of transactions
-        // is a copy that gets old while one looks at it often.
+        // An open transaction locks the tables that it has used. The server's transaction list is no help, because it
+        // is a cache that frequent polling keeps stale.
         let mut conn = pool.acquire().await.expect("a connection");
         let mut is_free = false;
         let mut time_limit = TimeLimit::new(LIMIT);

@@ -1,4 +1,4 @@
-//! A test's database on PostgreSQL.
+//! Test databases on PostgreSQL.
 
 use std::time::Duration;
 
@@ -10,11 +10,7 @@ use crate::environment::{environment, unique};
 use crate::waiting::eventually;
 
 impl Sandbox<Postgres> {
-    /// An empty database on the server with these addresses.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not make it.
+    /// Creates an empty database, given the server's URLs for the administrator and for the application.
     pub async fn on_server(admin: &str, app: &str, connections: u32) -> Self {
         let app: PgConnectOptions = app.parse().expect("the application's address is none");
         let name = unique("t");
@@ -39,11 +35,7 @@ impl Sandbox<Postgres> {
         }
     }
 
-    /// Sets a setting for every new session of this database, and replaces the pool.
-    ///
-    /// # Panics
-    ///
-    /// When the server does not take it.
+    /// Changes a setting for all new sessions of this database, and replaces the pool.
     pub async fn set(&mut self, setting: &str, value: &str) {
         let options = PgConnectOptions::clone(&self.pool.connect_options());
         let name = options.get_database().expect("a database of its own");
@@ -53,7 +45,7 @@ impl Sandbox<Postgres> {
         std::mem::replace(&mut self.pool, replaced).close().await;
     }
 
-    /// A role without any right, which the sandbox's user may SET.
+    /// Creates a role without privileges, which the sandbox's user can switch to with `SET ROLE`.
     pub async fn role(&self) -> String {
         let role = unique("role");
         let user = self.pool.connect_options().get_username().to_owned();
@@ -71,7 +63,7 @@ async fn administer(admin: &str, sql: &str) {
         .unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
-/// What a session has that a new one has not: the lock of a statement before, statements of ours, settings.
+/// Lists leftover session state: the previous statement's lock, the inbox's prepared statements, and settings.
 const LEFT_OPEN: &str = "
     SELECT 'an open transaction' FROM pg_locks
         WHERE pid = pg_backend_pid() AND relation = 'accounts'::regclass AND mode = 'RowExclusiveLock'
@@ -129,7 +121,7 @@ impl TestDatabase for Postgres {
         let mut all = Vec::new();
         for _ in 0..pool.size() {
             let mut conn = pool.acquire().await.expect("a connection");
-            // Autocommitted outside a transaction, refused in a read-only session.
+            // Autocommits if no transaction is open, and fails in a read-only session.
             conn.execute("UPDATE accounts SET balance = balance")
                 .await
                 .expect("a connection that can write");

@@ -1,4 +1,4 @@
-//! What tests ask of any database, and the ledger that effects are asserted on.
+//! The operations that tests need from every database, and the ledger that records handlers' effects.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,24 +9,24 @@ use sqlx::{AssertSqlSafe, Pool};
 
 use crate::orders::OrderPlaced;
 
-/// A database that tests can make anew.
+/// A database that tests can create from scratch.
 pub trait TestDatabase: InboxDatabase {
     /// Whether placeholders are `$1`, `$2`, .. instead of `?`.
     const NUMBERS_PLACEHOLDERS: bool = true;
 
-    /// Whether a handler's ROLLBACK is refused, so that its transaction goes on as if nothing had been asked.
+    /// Whether the database rejects a handler's ROLLBACK and leaves the transaction open.
     const REFUSES_ROLLBACK: bool = false;
 
-    /// What stands around a name.
+    /// The character that quotes an identifier.
     const QUOTE: char = '"';
 
-    /// The time in so many seconds, as an expression for a column of ours.
+    /// Returns SQL for the time `seconds` from now, in the format of the inbox's columns.
     fn in_seconds(seconds: i64) -> String;
 
-    /// An empty database with the ledger and the inbox tables, and a pool of `connections` on it.
+    /// Creates a database with an empty ledger and inbox tables, and a pool of size `connections`.
     fn fresh(connections: u32) -> impl Future<Output = Sandbox<Self>> + Send;
 
-    /// The usual body of a handler: one ledger row, and the amount added to the account.
+    /// Inserts a ledger row and adds the amount to the account, as most test handlers do.
     fn bill(
         tx: &mut Tx<Self>,
         order: &OrderPlaced,
@@ -36,39 +36,33 @@ pub trait TestDatabase: InboxDatabase {
     /// Runs SQL outside any inbox.
     fn run(pool: &Pool<Self>, sql: &str) -> impl Future<Output = ()> + Send;
 
-    /// Waits until a session of this database waits for what another one holds. On SQLite that is to be seen nowhere, and a
-    /// while has to do.
+    /// Waits until a session of this database is blocked on a lock. SQLite cannot report that, so it sleeps instead.
     fn until_one_waits(pool: &Pool<Self>) -> impl Future<Output = ()> + Send;
 
-    /// The one integer that a query answers (NULL: 0).
+    /// Runs a query that returns one integer. NULL becomes 0.
     fn number(pool: &Pool<Self>, sql: &str) -> impl Future<Output = i64> + Send;
 
-    /// The first column of every row, as text.
+    /// Returns the first column of every row, as text.
     fn texts(pool: &Pool<Self>, sql: &str) -> impl Future<Output = Vec<String>> + Send;
 
-    /// The first column of every row, as bytes.
+    /// Returns the first column of every row, as bytes.
     fn bytes(pool: &Pool<Self>, sql: &str) -> impl Future<Output = Vec<Vec<u8>>> + Send;
 
-    /// "The pool is clean": each of its connections is outside any transaction, can write, and has the settings of a
-    /// new one.
-    ///
-    /// # Panics
-    ///
-    /// When it is not so.
+    /// Asserts that every pooled connection is outside a transaction, can write, and has its initial settings.
     fn assert_clean(pool: &Pool<Self>) -> impl Future<Output = ()> + Send;
 }
 
-/// A database of one test.
+/// The database of one test.
 #[derive(Debug)]
 pub struct Sandbox<Db: TestDatabase> {
-    /// Connections to it.
+    /// A pool connected to the database.
     pub pool: Pool<Db>,
-    /// Its address, for other processes.
+    /// The database's URL or file path, for other processes.
     pub url: String,
     pub(super) folder: TemporaryFolder,
 }
 
-/// SQLite's folder, deleted with this. A server's databases go when the server is thrown away.
+/// SQLite's directory, which is deleted on drop. Other databases are deleted together with their server.
 #[derive(Debug)]
 pub(super) struct TemporaryFolder(pub(super) Option<PathBuf>);
 
@@ -80,7 +74,7 @@ impl Drop for TemporaryFolder {
     }
 }
 
-/// Drops all that the migrations have made.
+/// Drops all tables that the migrations create.
 pub const DROP_INBOX_TABLES: &str = "
     DROP TABLE IF EXISTS inbox_processed_messages; DROP TABLE IF EXISTS inbox_dead_letters;
     DROP TABLE IF EXISTS inbox_attempts; DROP TABLE IF EXISTS inbox_messages; DROP TABLE IF EXISTS inbox_locks;
@@ -92,11 +86,7 @@ pub(super) const LEDGER: &str = "
     INSERT INTO accounts (id, balance) VALUES ('acc-1', 0), ('acc-2', 0);";
 
 impl<Db: TestDatabase> Sandbox<Db> {
-    /// Another pool on the same database, as another process has it.
-    ///
-    /// # Panics
-    ///
-    /// When the database does not answer.
+    /// Opens another pool on the same database, as a second process would.
     pub async fn another_pool(&self, connections: u32) -> Pool<Db> {
         let options = self.pool.connect_options();
         sqlx::pool::PoolOptions::new()
@@ -107,12 +97,12 @@ impl<Db: TestDatabase> Sandbox<Db> {
             .expect("no connection to the test database")
     }
 
-    /// Leaves the database behind, for a person to look at.
+    /// Keeps the database after the test, for debugging.
     pub fn keep(&mut self) {
         self.folder.0 = None;
     }
 
-    /// Ledger rows of one message.
+    /// Counts the ledger rows of one message.
     pub async fn ledger_rows(&self, id: &str) -> i64 {
         Db::number(
             &self.pool,
@@ -121,12 +111,12 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
-    /// All ledger rows.
+    /// Counts all ledger rows.
     pub async fn ledger_total(&self) -> i64 {
         Db::number(&self.pool, "SELECT count(*) FROM ledger").await
     }
 
-    /// The balance of an account.
+    /// Returns the balance of an account.
     pub async fn balance(&self, account: &str) -> i64 {
         Db::number(
             &self.pool,
@@ -135,19 +125,19 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
-    /// Claims of one message, whoever made them.
+    /// Counts the claims of one message, across all consumers.
     pub async fn claims(&self, id: &str) -> i64 {
         let sql =
             format!("SELECT count(*) FROM inbox_processed_messages WHERE message_id = '{id}'");
         Db::number(&self.pool, &sql).await
     }
 
-    /// All claims.
+    /// Counts all claims.
     pub async fn claims_total(&self) -> i64 {
         Db::number(&self.pool, "SELECT count(*) FROM inbox_processed_messages").await
     }
 
-    /// Reasons of all dead letters, oldest first.
+    /// Returns the reasons of all dead letters, oldest first.
     pub async fn dead_letters(&self) -> Vec<String> {
         Db::texts(
             &self.pool,
@@ -156,7 +146,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
-    /// The failure texts of all dead letters, oldest first.
+    /// Returns the failure texts of all dead letters, oldest first.
     pub async fn dead_letter_texts(&self) -> Vec<String> {
         Db::texts(
             &self.pool,
@@ -165,7 +155,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
-    /// Counted failures of one message.
+    /// Returns the number of failed attempts recorded for one message.
     pub async fn attempts(&self, id: &str) -> i64 {
         Db::number(
             &self.pool,
@@ -174,11 +164,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
         .await
     }
 
-    /// The ledger and the claims have each of `ids` once, and no other.
-    ///
-    /// # Panics
-    ///
-    /// When it is not so.
+    /// Asserts that the ledger and the claims contain each of `ids` once, and nothing else.
     pub async fn assert_stored_exactly(&self, ids: impl IntoIterator<Item = String>) {
         let mut ids = Vec::from_iter(ids);
         ids.sort();
@@ -200,11 +186,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
         assert_eq!(difference, 0, "balance and ledger disagree");
     }
 
-    /// "The effect is stored once": one ledger row, one claim, and the balance moved by it once.
-    ///
-    /// # Panics
-    ///
-    /// When it is not so.
+    /// Asserts that a message has one ledger row and one claim, and that the balance matches the ledger.
     pub async fn assert_stored_once(&self, id: &str) {
         assert_eq!(self.ledger_rows(id).await, 1, "ledger rows of {id}");
         assert_eq!(self.claims(id).await, 1, "claims of {id}");
@@ -212,13 +194,13 @@ impl<Db: TestDatabase> Sandbox<Db> {
     }
 }
 
-/// As many workers as `wanted`, or as the database can have.
+/// Returns `wanted`, capped at the database's maximum concurrency.
 #[must_use]
 pub fn workers<Db: InboxDatabase>(wanted: usize) -> usize {
     max_concurrency::<Db>().map_or(wanted, |most| wanted.min(most))
 }
 
-/// SQL with the placeholders `$1`, `$2`, .. in their order, as the database writes them.
+/// Converts the placeholders `$1`, `$2`, .. to the database's syntax. They must appear in order.
 #[must_use]
 pub fn with_placeholders<Db: TestDatabase>(sql: &str) -> AssertSqlSafe<String> {
     AssertSqlSafe(if Db::NUMBERS_PLACEHOLDERS {
@@ -230,7 +212,7 @@ pub fn with_placeholders<Db: TestDatabase>(sql: &str) -> AssertSqlSafe<String> {
     })
 }
 
-/// The methods of [`TestDatabase`] that read the same everywhere: only a concrete database can run a query.
+/// Implements the shared methods of [`TestDatabase`]. This is a macro because queries need a concrete database.
 macro_rules! same_on_each_database {
     () => {
         async fn bill(

@@ -1,4 +1,4 @@
-//! A test's database in a SQLite file.
+//! Test databases in SQLite files.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_eac
 use crate::environment::unique;
 
 impl Sandbox<Sqlite> {
-    /// An empty database in a new folder, which goes with `around`.
+    /// Creates an empty database in `folder`. Dropping the sandbox deletes the directory `around`.
     pub(crate) async fn in_folder(folder: &Path, around: PathBuf, connections: u32) -> Self {
         std::fs::create_dir_all(folder).expect("no folder for the test database");
         let file = folder.join("test.db");
@@ -27,11 +27,7 @@ impl Sandbox<Sqlite> {
     }
 }
 
-/// A pool on a SQLite file as the documentation advises: WAL, synchronous = FULL.
-///
-/// # Panics
-///
-/// When the file cannot be opened.
+/// Opens a pool on a SQLite file with the recommended settings: WAL and `synchronous = FULL`.
 pub async fn sqlite_pool(file: &Path, connections: u32) -> Pool<Sqlite> {
     let options = SqliteConnectOptions::new()
         .filename(file)
@@ -97,7 +93,7 @@ impl TestDatabase for Sqlite {
         let mut all = Vec::new();
         for _ in 0..pool.size() {
             let mut conn = pool.acquire().await.expect("a connection");
-            // BEGIN fails in a transaction, and a commit hook of ours would refuse the COMMIT.
+            // BEGIN fails inside a transaction, and a leftover commit hook would reject the COMMIT.
             conn.execute(sqlx::raw_sql(
                 "BEGIN IMMEDIATE; UPDATE accounts SET balance = balance; COMMIT",
             ))

@@ -31,7 +31,7 @@ fn provider(vault: &Vault) -> impl Fn() -> Ready<Result<Endpoint, BoxError>> + u
     move || ready(Ok(vault.borrow().clone()))
 }
 
-/// `rotate` breaks the connections and makes the vault's endpoint useless. It returns the one that works from then on.
+/// `rotate` breaks the connections, invalidates the vault's endpoint, and returns the new endpoint.
 async fn survives_a_rotation(
     vault: &Vault,
     source: impl Source,
@@ -42,7 +42,7 @@ async fn survives_a_rotation(
         let publishing = eventually("it is published", || async {
             publisher.publish(destination, &order(id)).await.is_ok()
         });
-        // A try that fails can take half a minute, of which `eventually` counts little.
+        // A failed try can take 30 seconds, and `eventually` would count only a fraction of that.
         tokio::time::timeout(Duration::from_secs(120), publishing)
             .await
             .expect("not published");
@@ -131,7 +131,7 @@ async fn redis_goes_on_with_a_new_password_and_logs_none() {
     );
 }
 
-/// Settings of a Kafka broker that wants this password of the user `inbox`.
+/// Returns the settings of a Kafka broker that requires this password for the user `inbox`.
 fn wanting(password: &str) -> &'static str {
     format!(
         "auto.create.topics.enable=true\n\
@@ -153,7 +153,7 @@ async fn wait_for_row(_: OrderPlaced, tx: &mut Tx<MySql>) -> Result<(), HandlerE
     Ok(())
 }
 
-/// The only connection that does not come from the pool is the one that ends another's statement.
+/// The connection that kills another session's statement is the only one that does not come from the pool.
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_ends_a_statement_with_the_pools_new_password() {
     let sandbox = MySql::fresh(3).await;
@@ -206,7 +206,7 @@ mod slow {
         let brokers = server.url("KAFKA_BROKERS");
         let vault = Vault::new(Endpoint::new(&brokers).user("inbox", "hunter2"));
         let cluster = Kafka::from_provider(provider(&vault)).set("sasl.mechanisms", "PLAIN");
-        // What is set on a source alone must reach the client that asks for the topic's settings too.
+        // A setting on the source must also reach the client that reads the topic's configuration.
         let source = cluster
             .topic("orders")
             .group("billing")
@@ -218,7 +218,7 @@ mod slow {
             .set("security.protocol", "sasl_plaintext");
         let rotate = async {
             block_in_place(|| server.restart_with("KAFKA_EXTRA_CONF", wanting("hunter3")));
-            // The client itself does not tell this from a broker that is away.
+            // The client alone cannot distinguish a wrong password from an unreachable broker.
             let needs = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
             let (asked, opened) =
                 tokio::join!(source.inspect(&needs), source.open(NonZeroUsize::MIN));

@@ -1,4 +1,4 @@
-//! Many acks go to RabbitMQ in one frame, and none of them acks what is still in flight.
+//! Acks to RabbitMQ are combined into one frame, which never covers a message that is still in flight.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -20,14 +20,13 @@ use sqlx::Postgres;
 
 const NACK: Disposition = Disposition::Nack { delay: None };
 
-/// A queue with messages m-1, m-2, .. all delivered, and one more that stays in flight; the connection between broker and
-/// adapter in view.
+/// A queue whose messages m-1, m-2, .. are all delivered, plus one that stays in flight. A tap records the frames.
 struct Scene {
     queue: TestQueue,
     tap: Tap,
     frames: SettleFrames,
     assignment: Assignment,
-    /// Of m-1, m-2, ..
+    /// The tokens of m-1, m-2, ..
     tokens: Vec<Option<SettleToken>>,
 }
 
@@ -86,7 +85,7 @@ impl Scene {
         self.settle(&acks, expected).await;
     }
 
-    /// These frames and no others; the client may hold them back for a moment.
+    /// Asserts that exactly these frames are sent. The client may buffer them briefly.
     async fn sends(&self, expected: &[SettleFrame]) {
         eventually("the frames", || async {
             self.frames.seen().len() >= expected.len()
@@ -95,23 +94,24 @@ impl Scene {
         assert_eq!(self.frames.take(), expected);
     }
 
-    /// Cuts the connection when the broker has worked off all that was sent: exactly these come again, and the last one.
+    /// Cuts the connection once the broker has processed all frames. Asserts that exactly `expected` and the last
+    /// message are redelivered.
     async fn comes_again(mut self, expected: impl IntoIterator<Item = usize>) {
         let mut expected: BTreeSet<usize> = expected.into_iter().collect();
         expected.insert(self.tokens.len());
-        // The channel answers in order, and what was not taken goes back.
+        // The channel responds in order, so this waits for earlier frames. It also nacks buffered deliveries.
         self.assignment.deliveries.stop().await;
         assert!(
             !self.assignment.settle.is_gone(),
             "the broker closed the channel"
         );
-        // What came after these lay in the client's buffer and went back.
+        // Later tags were still in the client's buffer, and were nacked.
         let taken = u64::try_from(self.tokens.len()).unwrap();
         let mut frames = self.frames.take();
         frames.retain(|frame| !matches!(frame, SettleFrame::Nack(tag) if *tag > taken));
         assert_eq!(frames, [], "more frames than were expected");
         self.tap.cut();
-        // All that a lost channel had comes back in one step, the last message with it.
+        // The broker requeues all deliveries of a lost channel together, including the last message.
         let back = u32::try_from(expected.len()).unwrap();
         eventually("what was in flight is back", || async {
             self.queue.seen().await.ready >= back
@@ -134,7 +134,7 @@ async fn next(assignment: &mut Assignment) -> Delivery {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_acks_in_one_call_are_one_frame() {
     let mut scene = Scene::with(100).await;
-    // In whatever order their work ended.
+    // The order of completion does not matter.
     let messages: Vec<usize> = (1..=100).rev().collect();
     scene.ack(&messages, &[SettleFrame::AckUpTo(100)]).await;
     scene.comes_again([]).await;
@@ -159,7 +159,7 @@ async fn work_that_ends_out_of_order_is_acked_once_each() {
     let mut scene = Scene::with(12).await;
     scene.ack(&[3], &[Ack(3)]).await;
     scene.ack(&[5, 2], &[Ack(2), Ack(5)]).await;
-    // 2 and 3 are settled: a frame that ended there would close the channel.
+    // 2 and 3 are already settled, so a frame that ended at either would close the channel.
     scene.ack(&[1], &[Ack(1)]).await;
     scene.ack(&[6, 4], &[AckUpTo(6)]).await;
     let asked = [(7, Disposition::Ack), (8, NACK), (9, Disposition::Ack)];
@@ -204,8 +204,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     scene.comes_again([]).await;
 }
 
-/// Every frame is checked by the broker: one that comes out of order names a tag that it does not know, and the
-/// channel closes.
+/// The broker checks every frame: one that is out of order has an unknown tag, which closes the channel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
     const MESSAGES: usize = 2_000;
@@ -216,7 +215,7 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
         (0..WORKERS).map(|_| Vec::new()).collect();
     let mut n = 1;
     while n <= MESSAGES {
-        // As workers get them that share what is there: one transaction here, the next there.
+        // Simulates workers that take turns with transactions of different sizes.
         let together = 1 + (n * 7) % 5;
         let asked: Vec<_> = (n..n + together)
             .filter(|n| *n <= MESSAGES && !stays_in_flight(*n))
@@ -241,10 +240,10 @@ async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
     while let Some(ended) = workers.join_next().await {
         ended.unwrap();
     }
-    // The broker has worked them off once it answers this.
+    // Once this returns, the broker has processed all earlier frames.
     scene.assignment.deliveries.stop().await;
     let frames = scene.frames.take();
-    // Only the call for the first three is sure to find nothing unsettled before it.
+    // Only the first three messages are certain to have no unsettled message before them.
     assert!(
         frames.contains(&SettleFrame::AckUpTo(3)),
         "nothing was acked together"
@@ -286,7 +285,7 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
         .concurrency(1)
         .messages_per_transaction(16)
         .prefetch(120)
-        // It waits here, not in the database.
+        // Keeps the retry in memory instead of parking it.
         .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(60 * 60)));
     let running = Running::start(inbox.build().await.unwrap());
     eventually("all are acked but the one that waits", || async {

@@ -1,4 +1,4 @@
-//! The inbox on a real Kafka: what is committed, and when (cases C19 to C22 and C32).
+//! Which offsets the inbox commits on a real Kafka broker, and when.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -30,7 +30,7 @@ use tokio::sync::Semaphore;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 
-/// Which messages entered the handler, in order; `slow-..` ones pass when the test says so.
+/// Records the order in which messages enter the handler, and blocks `slow-..` messages until the test releases them.
 #[derive(Clone)]
 struct Scene(Arc<(Mutex<Vec<String>>, Semaphore)>);
 
@@ -69,7 +69,7 @@ on_each_database! {
         State(scene): State<Scene>,
     ) -> Result<(), HandlerError> {
         scene.0.0.lock().unwrap().push(id.to_string());
-        // Before the account's row is held, for which the others would wait.
+        // Blocks before locking the account's row, so that other messages can proceed.
         if id.as_str().starts_with("slow") {
             scene.0.1.acquire().await.map_err(|_| "closed")?.forget();
         }
@@ -127,7 +127,7 @@ on_each_database! {
             assert_eq!(Db::bytes(&sandbox.pool, &kept).await, [payload.unwrap_or_default()], "{id}");
         }
 
-        // After a restart only what is new is delivered.
+        // After a restart, only new records are delivered.
         let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
         let running = Running::start(builder.build().await.unwrap());
         topic.publish(order("m-6")).await;
@@ -159,7 +159,7 @@ on_each_database! {
             for n in 0..MESSAGES {
                 topic.publish_to((n % 4) as i32, &order(&format!("m-{n}")), Some(br#"{"account":"acc-1","amount":100}"#)).await;
             }
-            // Both have a share.
+            // Both processes have partitions.
             first.until_many("step 5", 3).await;
             second.until_many("step 5", 3).await;
             first.kill().await;
@@ -179,7 +179,7 @@ on_each_database! {
 
 use postgres::inbox;
 
-/// For tests that hold one message while others go on: none shares a transaction, in whatever way others are dispatched.
+/// Gives each message its own transaction in every dispatch mode, so that a blocked message holds up no others.
 fn one_by_one(
     sandbox: &Sandbox<Postgres>,
     scene: &Scene,
@@ -218,7 +218,7 @@ async fn what_is_done_behind_a_record_in_flight_is_committed_with_it_and_not_bef
         topic.committed().await == [1]
     })
     .await;
-    // A process that died now would get the others again.
+    // If the process died now, the other records would be redelivered.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(topic.committed().await, [1]);
     assert_eq!(sandbox.claims_total().await, 3);
@@ -281,7 +281,7 @@ async fn behind_a_new_assignment_a_record_costs_no_transaction_besides_its_own()
     let pool = PgPoolOptions::new()
         .max_connections(5)
         .connect_lazy_with(direct.port(tap.address().port()));
-    // Nobody has read the topic; then its reader is replaced, as by a deploy.
+    // The first round reads a new topic. The second replaces the consumer, as a deploy would.
     for round in 0..2 {
         for n in 0..40 {
             let id = format!("m-{round}-{n}");
@@ -340,7 +340,7 @@ async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let scene = Scene::new();
-    // There is room for nothing else meanwhile.
+    // With a prefetch of 1, the inbox takes nothing else while the handler runs.
     let source = || topic.source().set("max.poll.interval.ms", "6000");
     let (builder, record) = one_by_one(&sandbox, &scene, source());
     let one = Running::start(builder.concurrency(1).prefetch(1).build().await.unwrap());
@@ -398,7 +398,7 @@ async fn a_partition_that_moves_away_is_committed_first_and_nothing_of_it_comes_
             topic.members().await != Some(1)
         })
         .await;
-        // Each heartbeat, twice a second, may bring the news to the first one, which then waits for its handlers.
+        // The first member learns of the rebalance from a heartbeat (two per second), and then waits for its handlers.
         tokio::time::sleep(Duration::from_secs(2)).await;
         scene.pass(2);
         topic.until_committed().await;
@@ -428,7 +428,7 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let scene = Scene::new();
-    // The partition goes to the member whose name comes first.
+    // The partition goes to the member whose name sorts first.
     let source = |name: &str| {
         topic
             .source()
@@ -490,7 +490,7 @@ async fn a_group_that_is_set_back_finds_duplicates_alone() {
         running.stop().await;
         assert_eq!(record.acks().len(), 40, "round {round}");
         assert_eq!(sandbox.ledger_total().await, 40, "round {round}");
-        // Nobody says how far they were begun: as many as can be in flight of each partition.
+        // The reset offsets have no metadata, so one prefetch of records per partition counts as redelivered.
         assert_eq!(record.redelivered(), 16 * round, "round {round}");
         topic.set_back().await;
     }
@@ -500,7 +500,7 @@ async fn a_group_that_is_set_back_finds_duplicates_alone() {
 async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
-    // By default the client takes a missing topic for a new one for 30 seconds.
+    // By default, the client assumes for 30 seconds that a missing topic is still being created.
     let source = topic
         .source()
         .set("topic.metadata.propagation.max.ms", "3000");
@@ -511,7 +511,7 @@ async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     topic.delete().await;
     eventually("it is missed", || async { record.opened().0 > 1 }).await;
     topic.make(&[]).await;
-    // A producer that has missed it too refuses messages until it looks again.
+    // A producer that saw the topic disappear rejects messages until it refreshes its metadata.
     let topic = TestTopic::attach(&topic.brokers, topic.name.clone(), 1);
     publish(&topic, 15..25).await;
     eventually("all that is new is billed", || async {
@@ -526,7 +526,7 @@ async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     }
 }
 
-/// The client goes on where it was, and the broker has nothing there.
+/// The client continues at its old offset, which does not exist in the new topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_made_again_before_anybody_misses_it_is_read_from_its_beginning() {
     let sandbox = sandbox().await;
@@ -546,7 +546,7 @@ async fn a_topic_that_is_made_again_before_anybody_misses_it_is_read_from_its_be
     }
 }
 
-/// The end of each transaction takes an offset, and so does all that was taken back.
+/// Transaction markers and aborted records also use up offsets.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_transactions_leave_in_the_log_is_no_lag() {
     let sandbox = sandbox().await;
@@ -589,7 +589,7 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
     }
 }
 
-/// The broker compresses what is published without that.
+/// The broker compresses records that are published uncompressed.
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_records_are_read_or_it_is_reported_what_is_missing() {
     let sandbox = sandbox().await;
@@ -637,7 +637,7 @@ async fn partitions_that_are_added_while_it_runs_are_read_from_their_beginning()
     assert_eq!(sandbox.ledger_total().await, 4);
 }
 
-/// What an operator and other programs leave behind as the group's offsets.
+/// Covers offsets that an operator or another program committed for the group.
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_was_committed_by_others_is_where_the_group_goes_on() {
     let sandbox = sandbox().await;
@@ -645,10 +645,10 @@ async fn whatever_was_committed_by_others_is_where_the_group_goes_on() {
     let mut published = 0;
     for (offset, metadata, delivered, in_doubt) in [
         (0, "", 10, 8),
-        // Five are passed over.
+        // Skips five records.
         (15, "inbox: started below 12", 5, 0),
         (3, "inbox: started below 25", 27, 22),
-        // There is nothing, so it is read from the beginning.
+        // This offset is out of range, so the topic is read from the beginning.
         (1_000, "inbox: started below 1010", 40, 8),
         (45, "another program's \u{1f980}", 5, 5),
     ] {
@@ -667,7 +667,7 @@ async fn whatever_was_committed_by_others_is_where_the_group_goes_on() {
         let found = (record.acks().len(), record.redelivered());
         assert_eq!(found, (delivered, in_doubt), "{offset} {metadata}");
     }
-    // The last five that were passed over are so still.
+    // The five records that the last case skips are never processed.
     assert_eq!(sandbox.ledger_total().await, published - 5);
 }
 
@@ -687,7 +687,7 @@ async fn a_commit_that_the_broker_refuses_is_sent_again() {
     let sandbox = sandbox().await;
     let scene = Scene::new();
     topic.publish(order("m-0")).await;
-    // The broker that is asked for the retention does not know how to answer.
+    // The mock broker cannot report the topic's settings.
     let source = topic
         .source()
         .redelivery_window(Duration::from_secs(60))
@@ -804,7 +804,7 @@ async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
     let day = Duration::from_secs(24 * 60 * 60);
     let kept = (30 * day).as_millis().to_string();
     let brokers = environment("KAFKA_BROKERS");
-    // A record lives until all of its segment is old enough.
+    // A record is kept until its whole segment has expired.
     let segment = day.as_millis().to_string();
     let settings = [("retention.ms", kept.as_str()), ("segment.ms", &segment)];
     let topic = TestTopic::on(&brokers, 1, &settings).await;
@@ -1022,7 +1022,7 @@ mod slow {
             ..Orders::default()
         };
         topic.publish(order("m-0")).await;
-        // It is done in the database, and stopped before it can say so.
+        // Suspends the process after the database commit, but before the ack.
         let waiting = Orders {
             wait_at: Some(inbox_guarantees::child::number(
                 inbox_runtime::testing::FailPoint::BeforeAck,
@@ -1084,7 +1084,7 @@ mod slow {
         }
     }
 
-    /// Members come, go, die and sleep while records come, three in ten of them a second time.
+    /// Members join, leave, die and hang while records arrive. Three in ten records are sent twice.
     #[tokio::test(flavor = "multi_thread")]
     async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
         let sandbox = sandbox().await;
@@ -1123,7 +1123,7 @@ mod slow {
                     0 => drop(old.kill().await),
                     1 => drop(old.stop().await),
                     _ => {
-                        // Longer than its session lasts.
+                        // Longer than the session timeout.
                         old.pause();
                         tokio::time::sleep(Duration::from_secs(8)).await;
                         old.resume();

@@ -1,6 +1,6 @@
-//! The inbox on each real broker, beyond what the conformance suite asks of all.
+//! Broker-specific behavior that the conformance suite does not cover.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 mod credentials;
 mod group_settle;

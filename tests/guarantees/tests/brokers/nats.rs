@@ -1,4 +1,4 @@
-//! The inbox on a real NATS JetStream: what the broker is told, and when.
+//! How and when the inbox settles messages on a real NATS JetStream server.
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,7 @@ use super::scene::{Scene, recorded, until_reported};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A consumer that waits for an ack for so long.
+/// Returns consumer settings with this `ack_wait`.
 fn ack_wait(wait: Duration) -> serde_json::Value {
     json!({ "ack_wait": nanoseconds(wait) })
 }
@@ -60,7 +60,7 @@ on_each_database! {
         }
     }
 
-    /// Takes most of an ack wait of two seconds.
+    /// Takes most of a two-second `ack_wait`.
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "2s")]
     async fn charge_slowly(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(scene): State<Scene>)
         -> Result<(), HandlerError>
@@ -185,7 +185,7 @@ on_each_database! {
         let workers = workers::<Db>(4);
         let running = Running::start(inbox.concurrency(workers).prefetch(8).build().await.unwrap());
         eventually("all are here", || async { record.deliveries("slow-7") == 1 }).await;
-        // Several times the wait, with a worker or without one.
+        // Several times the `ack_wait`, both for running and for queued messages.
         tokio::time::sleep(4 * SECOND).await;
         scene.pass(8);
         eventually("all are acked", || async { record.acks().len() == 8 }).await;
@@ -210,7 +210,7 @@ on_each_database! {
         let builder = Inbox::builder(sandbox.pool.clone()).serve(charge_slowly::handler());
         let (inbox, record) = recorded(builder, &scene, stream.source().without_extension());
         let running = Running::start(inbox.concurrency(1).prefetch(8).build().await.unwrap());
-        // One after another they take five seconds.
+        // Processing them in sequence takes five seconds.
         eventually("all are processed", || async { sandbox.ledger_total().await == 5 }).await;
         stream.until_all_acked().await;
         running.stop().await;
@@ -232,7 +232,7 @@ on_each_database! {
             stream.publish(order(&format!("m-{n}"))).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
-        // The last delay outlasts the ack wait.
+        // The last delay is longer than the `ack_wait`.
         let first = Duration::from_millis(500);
         let inbox = inbox.concurrency(1).prefetch(4).retry(RetryPolicy::default().first_delay(first));
         let running = Running::start(inbox.build().await.unwrap());
@@ -339,7 +339,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_shutdown_finishes_what_runs_and_hands_the_rest_back() {
         let sandbox = Db::fresh(5).await;
-        // Whatever is not handed back stays away for longer than the test.
+        // A message that is not nacked will not be redelivered during this test.
         let stream = TestStream::new(ack_wait(Duration::from_secs(600))).await;
         let scene = Scene::new();
         let workers = workers::<Db>(3);
@@ -349,7 +349,7 @@ on_each_database! {
             stream.publish(order(id)).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
-        // Some of what it may have is still on its way when it stops.
+        // The prefetch is not full, so a pull is still open at shutdown.
         let running = Running::start(inbox.concurrency(workers).prefetch(all + 10).build().await.unwrap());
         eventually("all are taken, each worker runs one", || async {
             let taken = record.deliveries(&ids[all - 1]) == 1;
@@ -358,7 +358,7 @@ on_each_database! {
         .await;
         let stopping = tokio::spawn(running.stop());
         let most = all.min(workers * in_one_transaction().end());
-        // They are back before the running ones end: somebody else can have them, and gives them back too.
+        // Queued messages are nacked before the running ones finish. Another client receives them, and nacks them too.
         let mut other = stream.source().open(NonZeroUsize::new(all).unwrap()).await.unwrap();
         let mut tokens = Vec::new();
         while tokens.len() < all - most {
@@ -456,7 +456,6 @@ fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
         .state(scene.clone())
 }
 
-/// Waits until the monitor tells why the source is down, in these words.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting() {
     let sandbox = Postgres::fresh(6).await;
@@ -524,7 +523,7 @@ async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting
         assert!(refused.problems()[0].contains(word), "{word}: {refused}");
     }
 
-    // What was said about the replay, or what is deleted with its ack, is no such problem.
+    // A declared redelivery window is accepted, and so is a stream that deletes acked messages.
     let stream = TestStream::on(&url, forever, json!({})).await;
     let source = stream.source().redelivery_window(60 * SECOND);
     let builder = of(&sandbox, &Scene::new()).source("orders", source);
@@ -601,7 +600,7 @@ async fn what_is_missing_is_reported_by_the_monitor_until_it_is_there() {
     )
     .await;
     stream.publish(order("m-1")).await;
-    // Found to be unsafe when it comes, and not only at the start.
+    // An unsafe consumer is also detected if it appears after startup.
     stream.make_consumer(json!({ "max_deliver": 2 })).await;
     until_reported(&monitor, &["`max_deliver`", "2 times"]).await;
     assert_eq!(sandbox.ledger_total().await, 0);
@@ -658,7 +657,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
     assert_eq!(stream.consumer().await["config"], config);
 }
 
-/// The server takes headers of any bytes; the client drops its connection at some, each time that they come.
+/// The server accepts any bytes in headers. Some of them make the client drop its connection on every delivery.
 #[tokio::test(flavor = "multi_thread")]
 async fn headers_that_the_client_cannot_read_cost_it_a_connection_and_nobody_a_message() {
     const BODY: &[u8] = br#"{"account":"acc-1","amount":100}"#;
@@ -669,11 +668,11 @@ async fn headers_that_the_client_cannot_read_cost_it_a_connection_and_nobody_a_m
     for first in [
         "NATS/1.0\r\nNats-Msg-Id: bytes\r\nx: \u{ff}",
         "NATS/1.0\r\nNats-Msg-Id: name\r\nx y: 1",
-        // Words that are the server's own.
+        // Status lines that normally come from the server.
         "NATS/1.0 503 nobody\r\nNats-Msg-Id: lost",
         "NATS/1.0 100 heartbeat\r\nNats-Msg-Id: silent",
     ] {
-        // Latin-1, as a producer of another time would write it.
+        // Latin-1, as a legacy producer would write it.
         let headers: Vec<u8> = first.chars().map(|c| c as u8).collect();
         let headers = [&headers, &b"\r\ntype: OrderPlaced\r\n\r\n"[..]].concat();
         stream.publish_bytes(&headers, BODY).await;
@@ -711,7 +710,7 @@ async fn a_consumer_that_is_deleted_is_missed_at_once() {
     stream.until_all_acked().await;
     stream.delete_consumer().await;
     until_reported(&monitor, &["no consumer `billing`"]).await;
-    // It begins with the first message again, which is a duplicate.
+    // The new consumer starts at the first message, which is now a duplicate.
     stream.make_consumer(json!({})).await;
     stream.publish(order("m-2")).await;
     stream.until_all_acked().await;
@@ -739,7 +738,7 @@ async fn settings_that_are_changed_under_work_are_noticed() {
     let limited = json!({ "max_deliver": 2, "ack_wait": nanoseconds(SECOND) });
     stream.make_consumer(limited).await;
     until_reported(&monitor, &["`max_deliver`", "2 times"]).await;
-    // The second delivery would have been the last one.
+    // With the old setting, the second delivery would be the last.
     stream.publish(order("fails-thrice-1")).await;
     stream.make_consumer(ack_wait(SECOND)).await;
     stream.until_all_acked().await;
@@ -749,13 +748,13 @@ async fn settings_that_are_changed_under_work_are_noticed() {
     }
 }
 
-/// An ack names a message by its place in the stream, and the new stream has another message there.
+/// An ack identifies a message by its sequence number, which belongs to a different message in the new stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
     let stream = TestStream::new(ack_wait(SECOND)).await;
     let open = async || stream.source().open(NonZeroUsize::MIN).await.unwrap();
     stream.publish(order("old")).await;
-    // It has no room for another one, so nothing is asked of the server that could tell.
+    // The prefetch is full, so no pull request can reveal that the stream was replaced.
     let mut busy = open().await;
     let old = busy.deliveries.next().await.unwrap().unwrap();
     stream.delete().await;
@@ -773,7 +772,7 @@ async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
         .settle(vec![(old.token, Disposition::Ack)])
         .await;
     assert!(answers[0].is_err());
-    // As if its process had ended.
+    // Simulates the exit of its process.
     drop(other);
     let again = open().await.deliveries.next().await.unwrap().unwrap();
     assert_eq!(again.envelope.id.as_deref(), Some("new"));
@@ -809,7 +808,7 @@ async fn several_inboxes_share_one_consumer_and_what_one_leaves_another_takes() 
     for n in 0..100 {
         stream.publish(order(&format!("m-{n}"))).await;
         if n % 3 == 0 {
-            // In this spelling the stream's own window of copies does not see the id; the inbox does.
+            // The stream's deduplication ignores this spelling of the header, but the inbox reads it.
             stream
                 .publish_raw(
                     &[("nats-msg-id", &format!("m-{n}")), ("type", "OrderPlaced")],
@@ -897,7 +896,7 @@ async fn a_publisher_waits_until_the_message_is_stored() {
     let stream = TestStream::new(json!({})).await;
     let publisher = Nats::new(&url).publisher();
     let message = order("m-1").correlation_id("c-1").header("x", "1");
-    // The second copy is known to the server itself.
+    // The server itself deduplicates the second copy.
     for _ in 0..2 {
         publisher
             .publish(&stream.subject(), &message)
@@ -971,7 +970,7 @@ mod slow {
             let monitor = inbox.monitor();
             let running = Running::start(inbox);
             stream.publish(order("m-1")).await;
-            // All bill one account: behind a slow one it would wait for the row.
+            // All messages bill the same account, so this one must finish before a slow one locks the row.
             eventually("the first is billed", || async {
                 sandbox.ledger_total().await == 1
             })
@@ -996,7 +995,7 @@ mod slow {
                 }
             });
             scene.pass(2);
-            // What was not begun by then is left to the redelivery.
+            // Messages that had not started yet wait for their redelivery.
             let done = 1 + i64::try_from(at_once).unwrap();
             eventually("the work goes on without the broker", || async {
                 sandbox.ledger_total().await >= done

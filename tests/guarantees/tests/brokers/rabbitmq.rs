@@ -1,4 +1,4 @@
-//! The inbox on a real RabbitMQ: what the broker is told, and when.
+//! How and when the inbox settles messages on a real RabbitMQ server.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,7 +29,7 @@ const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 on_each_database! {
     slow: mysql, sqlite;
 
-    // A broker can take half a minute to stop, and slow messages outlive that.
+    // A broker can take 30 seconds to stop, and slow messages must outlast that.
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 4, timeout = "3m")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -95,7 +95,7 @@ on_each_database! {
             sandbox.assert_stored_once(id).await;
             assert_eq!(sandbox.attempts(id).await, 0, "{id}");
         }
-        // A settle of an old delivery on the new channel would have closed that one too.
+        // Settling an old delivery on the new channel would have closed that channel too.
         assert_eq!(record.opened().1, 2);
         running.stop().await;
         assert_eq!(queue.left().await, 0);
@@ -120,7 +120,7 @@ on_each_database! {
         queue.publish(order("m-4")).await;
         assert_eq!(record.acks().len(), 0, "all places are taken");
 
-        // Their deliveries are void now, two minutes before they are due.
+        // Revokes the deliveries two minutes before their retries are due.
         close_connections(&queue.name).await;
         eventually("all five are acked", || async { record.acks().len() == 5 }).await;
         for id in ["later-0", "later-1", "later-2", "later-3", "m-4"] {
@@ -381,7 +381,7 @@ on_each_database! {
         assert!(refused.to_string().contains("prefetch(0)"), "{refused}");
     }
 
-    /// Meets the test at `restart` before and after the broker's stop, and before and after its start.
+    /// Synchronizes with the test at `restart`, before and after the broker stops, and before and after it starts.
     pub(super) async fn across_a_restart(url: &str, restart: &Barrier) {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::on(url, QueueKind::Quorum, &[]).await;
@@ -390,7 +390,7 @@ on_each_database! {
         let (builder, record) = recorded(builder, &scene, queue.source());
         let running = Running::start(builder.concurrency(workers::<Db>(2)).prefetch(4).build().await.unwrap());
         queue.publish(order("m-1")).await;
-        // All bill one account: behind a slow one it would wait for the row.
+        // All messages bill the same account, so this one must finish before a slow one locks the row.
         eventually("the first is billed", || async {
             sandbox.ledger_total().await == 1
         })
@@ -398,7 +398,7 @@ on_each_database! {
         for id in ["slow-2", "slow-3", "m-4"] {
             queue.publish(order(id)).await;
         }
-        // One after the other where they share a transaction.
+        // Messages that share a transaction run in sequence.
         let at_once = if is_shared() { 1 } else { workers::<Db>(2) };
         eventually("the slow ones run", || async {
             let slow = ["slow-2", "slow-3"];
@@ -411,14 +411,14 @@ on_each_database! {
         restart.wait().await;
         restart.wait().await;
         scene.pass(2);
-        // What was not begun by then is left to the redelivery.
+        // Messages that had not started yet wait for their redelivery.
         let done = 1 + i64::try_from(at_once).unwrap();
         eventually("the work goes on without the broker", || async {
             sandbox.ledger_total().await >= done
         })
         .await;
         let before = record.opened();
-        // The runtime goes on trying, less and less often.
+        // The runtime keeps reconnecting, with backoff.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let tries = record.opened().0 - before.0;
         assert!(
@@ -448,7 +448,7 @@ on_each_database! {
     }
 }
 
-/// A quorum queue that gives a message to a dead letter queue at its third delivery.
+/// Creates a quorum queue that moves a message to a dead letter queue on its third delivery.
 async fn limited_queue() -> (TestQueue, TestQueue) {
     let dead = TestQueue::new(QueueKind::Classic).await;
     let url = inbox_guarantees::environment("AMQP_URL");
@@ -464,7 +464,7 @@ async fn limited_queue() -> (TestQueue, TestQueue) {
     (queue, dead)
 }
 
-/// A file has no connection that could be lost.
+/// Excludes SQLite, which has no connection to lose.
 async fn lost_commits_and_outages<Db: Proxied, H: Handler<Db = Db>>(handler: H) {
     let sandbox = Db::fresh(5).await;
     let (queue, dead) = limited_queue().await;
@@ -510,7 +510,7 @@ async fn lost_commits_and_outages_do_not_spend_the_delivery_limit_on_mysql() {
 mod slow {
     use super::*;
 
-    /// One broker for all three databases: starting it is what costs.
+    /// All three databases share one broker, because it is slow to start.
     #[tokio::test(flavor = "multi_thread")]
     async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
         let server = OwnServer::start("rabbitmq");

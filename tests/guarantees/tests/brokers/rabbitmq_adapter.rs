@@ -23,7 +23,7 @@ use lapin::types::{AMQPValue, DecimalValue, FieldArray, FieldTable, ShortString}
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use tokio::time::timeout;
 
-/// How long something is waited for that has to happen.
+/// How long to wait for an expected event.
 const LIMIT: Duration = Duration::from_secs(30);
 
 const NACK: Disposition = Disposition::Nack { delay: None };
@@ -36,12 +36,12 @@ fn broker() -> RabbitMq {
     RabbitMq::new(url())
 }
 
-/// A queue that the server removes by itself should the test not come so far.
+/// Declares a queue that expires, in case the test fails before deleting it.
 fn short_lived(kind: QueueKind) -> Declaration {
     Declaration::new(kind).argument("x-expires", 120_000)
 }
 
-/// A connection of the test's own, past the adapter.
+/// A direct connection that bypasses the adapter.
 struct Server {
     _connection: Connection,
     channel: Channel,
@@ -87,7 +87,7 @@ impl Server {
         }
     }
 
-    /// Messages and consumers of a queue.
+    /// Returns a queue's numbers of messages and consumers.
     async fn counts(&self, queue: &str) -> (u32, u32) {
         let options = QueueDeclareOptions {
             passive: true,
@@ -149,7 +149,7 @@ async fn next(assignment: &mut Assignment) -> Delivery {
         .expect("a delivery")
 }
 
-/// The error that ends the assignment; what was delivered before the end was noticed may come first.
+/// Returns the error that ends the assignment, and skips any deliveries before it.
 async fn lost(assignment: &mut Assignment) -> SourceError {
     let losing = async {
         loop {
@@ -186,7 +186,7 @@ fn id(delivery: &Delivery) -> &str {
     delivery.envelope.id.as_deref().unwrap()
 }
 
-/// Publishes a message whose properties are these very bytes, as no AMQP client would.
+/// Publishes a message with raw property bytes that no AMQP client would write.
 fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
     let short = |bytes: &[u8]| [&[u8::try_from(bytes.len()).unwrap()], bytes].concat();
     let frame = |kind: u8, channel: u8, payload: &[u8]| {
@@ -241,7 +241,7 @@ fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
     assert_eq!(answer(&message), (60, 80), "the server confirms");
 }
 
-/// One request to the server's management interface: status and body.
+/// Sends a request to the management API, and returns the status and body.
 fn manage(method: &str, path: &str) -> (u16, String) {
     let url = environment("RABBITMQ_MANAGEMENT_URL");
     let rest = url.strip_prefix("http://").expect("a http url");
@@ -282,7 +282,7 @@ fn base64(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// The server's names of the connections with this name of ours. Its list is some seconds old.
+/// Returns the server's names for the connections that the client named `name`. The list lags by a few seconds.
 async fn connections(name: &str) -> Vec<String> {
     let (status, body) = tokio::task::spawn_blocking(|| {
         manage("GET", "/api/connections?columns=name,user_provided_name")
@@ -314,7 +314,7 @@ async fn until_connections(name: &str, count: usize) -> Vec<String> {
     }
 }
 
-/// Lets the server close the connections with this name of ours.
+/// Makes the server close the connections that the client named `name`.
 async fn kill(name: &str) {
     for connection in until_connections(name, 1).await {
         let path: String = connection
@@ -439,7 +439,7 @@ async fn a_message_arrives_as_its_producer_made_it() {
         .await
         .unwrap();
 
-    // The values that other systems are known to send: nothing where an id should be, milliseconds as seconds.
+    // Values that other systems are known to send: an empty id, and milliseconds instead of seconds.
     server
         .publish(
             &queue,
@@ -549,7 +549,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
         taken.push(next(&mut assignment).await);
     }
     assert!(nothing_comes(&mut assignment).await);
-    // The others are still in the queue, not in a buffer of ours.
+    // The other messages are still in the queue, not in the adapter's buffer.
     server.until_counts(&queue, (4, 1)).await;
     let first = taken.remove(0);
     settle(&assignment, first.token, Disposition::Ack)
@@ -609,7 +609,7 @@ async fn a_batch_is_answered_in_order() {
         .settle
         .settle(vec![
             (tokens.next().unwrap(), Disposition::Ack),
-            // A second settle of one delivery would close the channel; it is answered and not sent.
+            // Settling a delivery twice would close the channel, so the adapter does not send the second one.
             (used, Disposition::Ack),
             (SettleToken::new(u64::MAX), Disposition::Ack),
             (tokens.next().unwrap(), NACK),
@@ -653,7 +653,7 @@ async fn a_dropped_assignment_leaves_no_connection_and_no_message_behind() {
     let taken = next(&mut assignment).await;
     assert_eq!(id(&taken), "a");
     until_connections(&queue, 1).await;
-    // As long as one half lives, the delivery can be settled.
+    // The delivery can be settled as long as one half of the assignment exists.
     let Assignment { deliveries, settle } = assignment;
     drop(deliveries);
     let answers = settle.settle(vec![(taken.token, Disposition::Ack)]).await;
@@ -663,7 +663,7 @@ async fn a_dropped_assignment_leaves_no_connection_and_no_message_behind() {
     until_connections(&queue, 0).await;
 
     let mut assignment = open(&source, 2).await;
-    // The ack made room for `c`, which may have gone back first.
+    // The ack made room for `c`, which may have been requeued first.
     let mut both = [next(&mut assignment).await, next(&mut assignment).await];
     both.sort_by_key(|delivery| delivery.envelope.id.clone());
     let [again, last] = both;
@@ -688,7 +688,7 @@ async fn a_token_of_a_killed_connection_settles_nothing_anywhere() {
     let error = lost(&mut assignment).await.to_string();
     assert!(error.contains(&queue), "{error}");
     assert!(error.contains("CONNECTION_FORCED"), "{error}");
-    // And it stays lost.
+    // The assignment does not recover.
     assert!(assignment.settle.is_gone());
     assert_eq!(lost(&mut assignment).await.to_string(), error);
 
@@ -697,7 +697,7 @@ async fn a_token_of_a_killed_connection_settles_nothing_anywhere() {
     let second = next(&mut again).await;
     assert_eq!((id(&first), id(&second)), ("a", "b"));
     assert!(first.redelivered && second.redelivered);
-    // Both channels know a delivery tag 1. Neither its own nor the new assignment lets the stale token through.
+    // Both channels have a delivery tag 1. The old and the new assignment must both reject the stale token.
     let number = stale.token.number();
     for on in [&assignment, &again] {
         assert!(matches!(
@@ -728,7 +728,7 @@ async fn the_end_of_a_queue_is_an_error_and_not_an_end() {
     let error = lost(&mut assignment).await.to_string();
     assert!(error.contains(&queue), "{error}");
     assert!(error.contains("deleted"), "{error}");
-    // The channel lives on, so this is sent and does no harm.
+    // The channel is still open, so this ack is sent. It is harmless.
     let _ = settle(&assignment, delivery.token, Disposition::Ack).await;
 }
 
@@ -742,11 +742,11 @@ async fn a_stopped_source_settles_what_it_took_and_returns_the_rest() {
     let mut assignment = open(&source, 3).await;
     server.publish_ids(&queue, &["a", "b", "c", "d"]).await;
     let delivery = next(&mut assignment).await;
-    // Until "b" and "c" are in the client's buffer.
+    // Waits until "b" and "c" are in the client's buffer.
     server.until_counts(&queue, (1, 1)).await;
     assignment.deliveries.stop().await;
     assert!(assignment.deliveries.next().await.unwrap().is_none());
-    // The rest is there for others while "a" is still in flight.
+    // Other consumers can take the rest while "a" is still in flight.
     server.until_counts(&queue, (3, 0)).await;
     settle(&assignment, delivery.token, Disposition::Ack)
         .await
@@ -801,7 +801,7 @@ async fn a_missing_queue_or_exchange_is_named_with_its_remedy() {
     assert!(error.contains(&exchange), "{error}");
     assert!(error.contains("`bind`"), "{error}");
 
-    // The attempt made the queue; now it exists with another kind.
+    // The failed attempt created the queue, so it now exists with a different kind.
     let error = refused(
         &broker()
             .queue(&queue)
@@ -930,7 +930,7 @@ async fn an_encrypted_url_is_never_plain_text() {
     let url = format!("amqps://guest:hunter2@127.0.0.1:{port}/%2f?connection_timeout=2000");
     let error = refused(&RabbitMq::new(url).queue("orders")).await;
     assert!(error.contains("TLS"), "{error}");
-    // With a TLS feature this is the beginning of its handshake, without one there is nothing.
+    // With a TLS feature, this is the start of the handshake. Without one, nothing is sent.
     let first = reading.await.unwrap();
     assert!(!first.starts_with(b"AMQP"), "{first:?}");
 }
@@ -961,7 +961,7 @@ async fn a_published_message_arrives_unchanged() {
         delivery.envelope.key.take().as_deref(),
         Some(queue.as_str())
     );
-    // A quorum queue adds its count to the headers.
+    // A quorum queue adds its delivery count to the headers.
     let headers = std::mem::take(&mut delivery.envelope.headers);
     delivery.envelope.headers = headers
         .iter()
@@ -1042,7 +1042,7 @@ async fn a_message_that_the_server_refuses_is_not_published() {
         matches!(&answer, Err(PublishError::Rejected { destination, .. }) if *destination == queue),
         "{answer:?}"
     );
-    // What cannot be sent at all takes nothing else down.
+    // A message that cannot be sent does not affect other messages.
     let long = Envelope::new("x").id("a".repeat(300));
     let wide = Envelope::new("x").header("h", vec![b'x'; 200_000]);
     for envelope in [long, wide] {
@@ -1068,7 +1068,7 @@ async fn a_publisher_connects_again_after_a_loss() {
     let envelope = Envelope::new("x").id("a");
     publisher.publish(&queue, &envelope).await.unwrap();
     kill(&queue).await;
-    // The loss may be noticed only by a message that is then not published.
+    // The publisher may notice the lost connection only when a publish fails.
     let mut time_limit = TimeLimit::new(LIMIT);
     while let Err(error) = publisher.publish(&queue, &envelope).await {
         assert!(matches!(error, PublishError::Failed { .. }), "{error:?}");

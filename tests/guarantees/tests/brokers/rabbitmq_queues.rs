@@ -1,4 +1,4 @@
-//! RabbitMQ queues that would lose messages: by their kind, or by a delivery limit.
+//! RabbitMQ queues that would lose messages because of their kind or their delivery limit.
 
 use std::future::poll_fn;
 use std::num::NonZeroUsize;
@@ -47,7 +47,7 @@ async fn made(name: String, auto_delete: bool, arguments: &[(&str, AMQPValue)]) 
     queue
 }
 
-/// The queue for a user who may configure nothing.
+/// Returns a source whose user has no configure permission.
 async fn restricted(queue: &TestQueue, write: &str) -> RabbitMqSource {
     let user = unique("user");
     put_user(&user, "p", write).await;
@@ -140,7 +140,7 @@ async fn what_is_prefetched_outlives_a_process_that_always_dies_of_its_first_mes
     }
 }
 
-/// A shutdown drops it. A consumer that stayed would keep its prefetch of messages from all others.
+/// Shutdown drops this future. A leaked consumer would withhold its prefetched messages from all others.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_opening_that_is_dropped_at_any_await_leaves_no_consumer() {
     let queue = TestQueue::new(QueueKind::Classic).await;
@@ -190,7 +190,7 @@ async fn a_queue_can_be_made_without_a_delivery_limit() {
     assert_billed_once(&queue, source).await;
 }
 
-/// The guide promises it. With no limit at all the server puts it at the end.
+/// The guide promises this. Without a delivery limit, the server requeues messages at the end.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit() {
     let limit = [("x-delivery-limit", AMQPValue::LongInt(i32::MAX))];
@@ -213,7 +213,7 @@ async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit
 #[tokio::test(flavor = "multi_thread")]
 async fn hand_backs_do_not_use_up_the_limit_of_an_existing_queue() {
     let kind = ("x-queue-type", text("quorum"));
-    // So long a name that the server cuts its refusals off.
+    // This name is so long that the server truncates its error messages.
     let plain = made(unique(&"q".repeat(180)), false, std::slice::from_ref(&kind)).await;
     let limited = made(
         unique("q"),

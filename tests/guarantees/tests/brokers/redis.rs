@@ -18,7 +18,7 @@ use super::scene::{billing, start, until_billed, until_reported};
 
 const SHORT: Duration = Duration::from_secs(1);
 
-/// A lease that no test waits out.
+/// A lease that outlasts every test.
 const LONG: Duration = Duration::from_secs(3600);
 
 async fn open(source: RedisSource, prefetch: usize) -> Assignment {
@@ -37,7 +37,7 @@ async fn until_empty(stream: &TestStream) {
     eventually("all is acked", || async { stream.left().await == 0 }).await;
 }
 
-/// All that passed a tap, in both directions.
+/// The traffic that passed a tap, in both directions.
 #[derive(Clone, Default)]
 struct Wire(Arc<Mutex<String>>);
 
@@ -111,7 +111,7 @@ async fn a_lost_stream_or_group_is_made_anew_and_nothing_is_skipped() {
         ("m-2", "'XGROUP','DESTROY','$key','$group'"),
         ("m-3", "'DEL','$key'"),
     ] {
-        // In one step, so that the entry is there before the new group.
+        // One script, so that the entry exists before the new group does.
         let payload = String::from_utf8(order(id).payload.to_vec()).unwrap();
         let add = format!("'XADD','$key','*','message-id','{id}','payload','{payload}'");
         stream
@@ -133,7 +133,7 @@ async fn a_stream_that_cannot_be_made_is_tried_with_a_back_off() {
     stream.run("SET $key text").await;
     until_reported(&monitor, &[&stream.key, "WRONGTYPE"]).await;
     wire.until(6, "WRONGTYPE").await;
-    // A slow machine only makes it longer.
+    // A slow machine can only increase this time.
     assert!(since.elapsed() > Duration::from_millis(300));
     stream.run("DEL $key").await;
     wire.until(1, "MKSTREAM").await;

@@ -1,5 +1,5 @@
-//! From an outbox through each broker into the next inbox: ids, trace and order arrive (W38), and a message that the
-//! broker will never take stops nothing (W37).
+//! Messages travel from an outbox through each broker to another inbox, and keep their ids, trace context and order. A
+//! message that the broker can never accept does not block others.
 
 use inbox_guarantees::{
     Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
@@ -29,7 +29,7 @@ async fn note(
     Ok(())
 }
 
-/// Each of `impossible` is a header and the size of a payload.
+/// Each entry of `impossible` is a header and a payload size.
 async fn relays(
     publisher: impl Publisher + 'static,
     destination: &str,
@@ -84,7 +84,7 @@ async fn relays(
 async fn rabbitmq() {
     let queue = rabbitmq::TestQueue::new(QueueKind::Quorum).await;
     let publisher = RabbitMq::new(environment("AMQP_URL")).publisher();
-    // The server itself refuses the second: it reads routing keys in that header.
+    // The server rejects the second one, because it reads routing keys from that header.
     relays(
         publisher,
         &queue.name,

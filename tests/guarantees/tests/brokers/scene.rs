@@ -1,4 +1,4 @@
-//! What the tests of several brokers share.
+//! Support code for the tests of several brokers.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,13 +14,13 @@ use inbox_runtime::{
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 
-/// What the handler saw and how it is to behave, by the message's id.
+/// Records the handler's runs, and controls its behavior by message id.
 #[derive(Clone)]
 pub(super) struct Scene(Arc<SceneState>);
 
 struct SceneState {
     entries: Mutex<HashMap<String, Vec<Instant>>>,
-    /// `slow-..` messages pass one at a time, as often as the test says.
+    /// Each permit releases one `slow-..` message.
     permits: Semaphore,
 }
 
@@ -47,7 +47,7 @@ impl Scene {
         self.0.permits.acquire().await.unwrap().forget();
     }
 
-    /// Lets `n` slow messages pass.
+    /// Releases `n` slow messages.
     pub(super) fn pass(&self, n: usize) {
         self.0.permits.add_permits(n);
     }
@@ -73,7 +73,7 @@ async fn charge(
     Ok(())
 }
 
-/// An inbox that bills every message, for tests in which the database plays no part.
+/// Returns an inbox that bills every message, for tests in which the database does not matter.
 pub(super) fn billing(sandbox: &Sandbox<Sqlite>, source: impl Source) -> InboxBuilder<Sqlite> {
     Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
@@ -91,7 +91,7 @@ pub(super) async fn until_billed(sandbox: &Sandbox<Sqlite>, id: &str) {
     sandbox.assert_stored_once(id).await;
 }
 
-/// Waits until the first source is down with a reason that has these words.
+/// Waits until the first source is down with an error that contains all of `words`.
 pub(super) async fn until_reported(monitor: &Monitor, words: &[&str]) -> String {
     let mut told = String::new();
     for _ in 0..3000 {

@@ -1,4 +1,4 @@
-//! Amazon SQS: batches that fail in part, polls without an answer, SNS, FIFO queues, and the checks of a queue.
+//! Amazon SQS: partial batch failures, polls without a response, SNS, FIFO queues, and queue checks.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ fn sizes(meddler: &Meddler, action: &str) -> Vec<usize> {
     sizes
 }
 
-/// Answers as an endless queue would. A slow emulator causes retries, so tests that count requests do without it.
+/// Simulates an endless queue. Tests that count requests use this, because a slow emulator causes retries.
 fn pretend(call: &Call) -> Value {
     let asked = call.body["MaxNumberOfMessages"].as_u64().unwrap_or(0);
     let message = |n| {
@@ -66,12 +66,12 @@ fn pretend(call: &Call) -> Value {
     }
 }
 
-/// A source of a queue that only the meddler knows, with polls of 20 seconds.
+/// Returns a source with 20-second polls, for a queue that exists only in the meddler.
 fn pretended(meddler: &Meddler, name: &str) -> SqsSource {
     Sqs::new(Client::from_conf(meddler.config().build())).queue(format!("http://sqs/0/{name}"))
 }
 
-/// For how long the first request to hide a message does so.
+/// Returns the timeout of the first visibility change.
 async fn first_hidden_for(meddler: &Meddler) -> Value {
     eventually("a change of visibility", || async {
         !meddler.batches(HIDE).is_empty()
@@ -80,7 +80,7 @@ async fn first_hidden_for(meddler: &Meddler) -> Value {
     meddler.batches(HIDE)[0][0]["VisibilityTimeout"].clone()
 }
 
-/// Answers the first entry of a batch as failed, and the others as done.
+/// Reports the first entry of a batch as failed, and the others as successful.
 fn fail_first_entry(mut call: Call, code: &str) -> Value {
     let first = call.body["Entries"].as_array_mut().unwrap().remove(0);
     let mut answer = pretend(&call);
@@ -89,7 +89,7 @@ fn fail_first_entry(mut call: Call, code: &str) -> Value {
     answer
 }
 
-/// An assignment with a prefetch of `count`, and its first dispositions.
+/// Opens an assignment with a prefetch of `count`, and pairs its first deliveries with `disposition`.
 async fn take(
     source: SqsSource,
     count: usize,
@@ -146,7 +146,6 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
     assert_eq!(sizes(&meddler, HIDE), [2, 10]);
 }
 
-/// C24.
 #[tokio::test]
 async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
     let meddler = Meddler::start(async |call: Call| match &*call.action {
@@ -251,7 +250,7 @@ async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
     assert_ne!(echoed[0]["ReceiptHandle"], echoed[1]["ReceiptHandle"]);
 }
 
-/// C24. The emulator refuses stale receipts, and a batch whose ids are not distinct.
+/// The emulator rejects stale receipts, and batches with duplicate ids.
 #[tokio::test]
 async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
     let queue = queue_with(1, ("VisibilityTimeout", "1")).await;
@@ -263,7 +262,6 @@ async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
     assert_eq!(queue.left().await, 0);
 }
 
-/// C24, C25.
 #[tokio::test]
 async fn what_was_not_deleted_is_a_duplicate_whatever_the_answer_was() {
     let queue = queue_with(1, ("VisibilityTimeout", "2")).await;
@@ -293,7 +291,7 @@ async fn slowly(
     Ok(())
 }
 
-/// C25. That nobody else gets the message meanwhile is a case of the conformance suite.
+/// The conformance suite checks that no other consumer receives the message in the meantime.
 #[tokio::test]
 async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
     let (queue, meddler) = (
@@ -372,7 +370,6 @@ async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
         .await;
 }
 
-/// W30.
 #[tokio::test]
 async fn a_message_that_sns_delivers_raw_and_wrapped_is_billed_once() {
     let sns = async |form: String| {
@@ -470,7 +467,7 @@ async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue()
             }
         })
     };
-    // More attempts than `maxReceiveCount`: the later ones cost no receive.
+    // More attempts than `maxReceiveCount` are allowed, because later attempts need no receive.
     let needs = ConsumerLimits::new(NonZeroUsize::MIN, TIME_LIMIT, 20);
     let throttled = queue.source_with(refusing("RequestThrottled").await.config());
     assert!(throttled.inspect(&needs).await.is_err());
@@ -560,7 +557,6 @@ async fn many_are_published_in_batches_with_a_confirm_each() {
 mod slow {
     use super::*;
 
-    /// W31.
     #[tokio::test]
     async fn a_poll_without_an_answer_ends_and_its_messages_are_billed_once() {
         let with = async |retries| {

@@ -1,4 +1,4 @@
-//! What else is at a broker: other sources, other members, records of the server's own, a long backlog.
+//! Other sources, other group members, server-generated records, and a long backlog at the broker.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -134,7 +134,7 @@ mod slow {
         let marking = json!({
             "allow_msg_ttl": true,
             "subject_delete_marker_ttl": nanoseconds(Duration::from_secs(600)),
-            // Otherwise no message lives for less than a marker does.
+            // Without this, a message cannot have a shorter TTL than a marker.
             "max_msgs_per_subject": 1,
         });
         let expiring = TestStream::on(&environment("NATS_CURRENT_URL"), marking, json!({})).await;

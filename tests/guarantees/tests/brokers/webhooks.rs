@@ -44,7 +44,7 @@ const BROKEN: Signed = (
 #[derive(Default)]
 struct Clerk {
     runs: AtomicU32,
-    /// While a test holds it, no handler ends.
+    /// No handler can finish while a test holds this lock.
     gate: Mutex<()>,
 }
 
@@ -124,7 +124,7 @@ impl Site {
         }
     }
 
-    /// `id` is as the handler sees it: `eu/1` goes to `/eu`. An empty one is left out.
+    /// Builds a request. The id `eu/1` is sent to `/eu` as `1`, and an empty id is omitted.
     fn request(&self, id: &str, event: &str, (body, signature): Signed) -> Request<Body> {
         let (path, id) = id.split_once('/').unwrap();
         let mut request = Request::post(format!("http://{}/{path}", self.address))
@@ -148,7 +148,7 @@ impl Site {
 
     async fn write(&self, text: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
-        // The server may have heard enough.
+        // The server may already have closed the connection.
         let _ = stream.write_all(text.as_bytes()).await;
         stream
     }
@@ -320,7 +320,7 @@ mod slow {
         let head = "POST /eu HTTP/1.1\r\n";
         let of_length = |bytes: usize| format!("{head}content-length: {bytes}\r\n\r\n");
         let mebibyte = "x".repeat(1 << 20);
-        // Seventy of these are more than the endpoint buffers.
+        // Seventy of these exceed the endpoint's buffer limit.
         let almost_whole = of_length(1 << 20) + &mebibyte[1..];
         let endless = format!("{head}transfer-encoding: chunked\r\n\r\nffffff\r\n{mebibyte}x");
 

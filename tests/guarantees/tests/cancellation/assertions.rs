@@ -1,11 +1,11 @@
-//! What must be in the tables after a drop.
+//! Invariants of the tables after a future is dropped.
 
 use std::fmt::Display;
 
 use inbox_guarantees::{Sandbox, TestDatabase};
 
-/// "The effect is stored once" for these, and for nothing else: one dead letter for those that begin with "dead" or
-/// "broken".
+/// Asserts that each of `ids` took effect once, and nothing else did. Ids that begin with "dead" or "broken" must have
+/// one dead letter instead.
 pub(crate) async fn assert_each_once<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) {
     let mut expected = Vec::new();
     for id in ids {
@@ -23,7 +23,7 @@ pub(crate) async fn assert_each_once<Db: TestDatabase>(sandbox: &Sandbox<Db>, id
     assert_all_zero(sandbox, &expected).await;
 }
 
-/// Each of these named queries answers 0. Many go in one statement, for this is asked after each of a thousand drops.
+/// Asserts that each named query returns 0. Queries are combined, because this runs after each of a thousand drops.
 async fn assert_all_zero<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     queries: &[(impl Display, impl Display)],
@@ -38,8 +38,8 @@ async fn assert_all_zero<Db: TestDatabase>(
     }
 }
 
-/// Effect and claim stand or fall together, nothing is there twice, and nothing is both processed and dead. One
-/// statement, so that work that goes on meanwhile is seen at one moment.
+/// Asserts that effects and claims match, that nothing exists twice, and that no message is both processed and
+/// dead-lettered. One statement gives a consistent snapshot while work continues.
 pub(crate) async fn assert_consistent<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     let differences = [
         (

@@ -1,4 +1,4 @@
-//! An inbox whose runtime, or whose `run_until`, is dropped: at any moment, and at each packet to or from its database.
+//! Drops an inbox's tokio runtime or its `run_until` future, at random times and at each database packet.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -24,10 +24,10 @@ use sqlx::{MySql, Pool, Postgres};
 
 use crate::assertions::{assert_consistent, assert_each_once};
 
-/// A number of an attempt at which what fails at first does so no more.
+/// The attempt on which `retry-..` messages succeed.
 const LATER: u32 = 2;
 
-/// What the id says that the handler is to do, behind its booking.
+/// Returns the handler's result, which the id's prefix selects.
 fn obey(id: &MessageId, attempt: u32) -> Result<(), HandlerError> {
     match id.as_str().split('-').next() {
         Some("dead") => Err("fails always".into()),
@@ -37,7 +37,7 @@ fn obey(id: &MessageId, attempt: u32) -> Result<(), HandlerError> {
     }
 }
 
-/// The message with this id, for an account of two.
+/// Returns the message for an id. `broken-..` messages cannot be decoded.
 fn message(id: &str) -> Envelope {
     if id.starts_with("broken") {
         Envelope::new("{}").id(id).message_type("OrderPlaced")
@@ -47,7 +47,7 @@ fn message(id: &str) -> Envelope {
 }
 
 on_each_database! {
-    // One attempt more than failures and starts that nobody can help: what a dropped COMMIT counts may arrive late.
+    // Allows one spare attempt, because a count from a dropped COMMIT may take effect late.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
     async fn charge(
         order: OrderPlaced,
@@ -67,7 +67,7 @@ on_each_database! {
         orders.iter().try_for_each(|order| obey(order.id(), LATER))
     }
 
-    /// All of these for a handler that is patient with the messages in its hands when a process ends: they end many.
+    /// Raises a handler's `max_attempts`, because these tests interrupt the same messages many times.
     #[derive(Debug)]
     struct Patient<H>(H);
 
@@ -128,7 +128,7 @@ on_each_database! {
                 }
                 let lives = Duration::from_micros(random.u64(..25_000));
                 let in_background = random.bool();
-                // A thread that may wait, outside of this runtime.
+                // A runtime cannot be dropped inside another runtime, so this needs a blocking thread.
                 tokio::task::spawn_blocking(move || {
                     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
                     runtime.spawn(inbox.run_until(pending()));
@@ -154,7 +154,8 @@ on_each_database! {
             let running = Running::start(building.await);
             all_acked(&broker).await;
             running.stop().await;
-            // What was in work at more ends than it has attempts is given up, and that on a slow database is some of it.
+            // A message that is interrupted more often than it has attempts is dead-lettered. That happens on a slow
+            // database.
             let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%ended with their process%'";
             let given_up = Db::texts(&sandbox.pool, ended).await;
             assert!(given_up.len() < all.len() / 10, "{given_up:?}");
@@ -175,7 +176,7 @@ enum Way {
     Flush,
 }
 
-/// An inbox on what the broker has in `queue`.
+/// Builds an inbox that consumes `queue`.
 async fn inbox<Db: TestDatabase>(
     pool: &Pool<Db>,
     broker: &MemoryBroker,
@@ -191,12 +192,12 @@ async fn inbox<Db: TestDatabase>(
         .concurrency(concurrency)
         .prefetch(20)
         .circuit_breaker(None)
-        .report_interval(None) // Or a slow machine would have more packets.
+        .report_interval(None) // Reports would add packets on a slow machine.
         .retry(retry);
     register(builder).build().await.unwrap()
 }
 
-/// Opens as many connections as the pool may have, so that they belong to this runtime.
+/// Fills the pool, so that all of its connections belong to this runtime.
 async fn warm_up<Db: TestDatabase>(pool: &Pool<Db>) {
     let mut all = Vec::new();
     for _ in 0..pool.options().get_max_connections() {
@@ -204,19 +205,19 @@ async fn warm_up<Db: TestDatabase>(pool: &Pool<Db>) {
     }
 }
 
-/// Holds one packet back until somebody has been told of it and has done what he wants.
+/// Holds back one packet until the test has acted on it.
 #[derive(Clone, Default)]
 struct Tripwire(Arc<Mutex<Option<Armed>>>);
 
 struct Armed {
-    /// Packets that still pass.
+    /// The number of packets to let through first.
     left: usize,
     told: mpsc::Sender<mpsc::Sender<()>>,
 }
 
 impl Tripwire {
-    /// Stops the packet behind so many others, in whichever direction it goes. What is received then lets it pass when it
-    /// is dropped.
+    /// Lets `packets` packets through, in either direction, and holds the next. Dropping the received sender releases
+    /// it.
     fn arm(&self, packets: usize) -> mpsc::Receiver<mpsc::Sender<()>> {
         let (told, tells) = mpsc::channel();
         *self.lock() = Some(Armed {
@@ -249,7 +250,7 @@ impl Listener for Tripwire {
         *place = None;
         drop(place);
         let (passes, until) = mpsc::channel();
-        // The other connections and the test itself have threads of their own.
+        // Blocking is safe, because the other connections and the test have their own threads.
         if told.send(passes).is_ok() {
             let _ = until.recv();
         }
@@ -258,13 +259,13 @@ impl Listener for Tripwire {
 
 /// A database behind a proxy.
 pub(super) trait Wired: TestDatabase {
-    /// Of so many packets in a row one is dropped at. Odd, for they go to and fro.
+    /// The number of packets between drop points. It is odd, so that both directions are covered.
     const STEP: usize;
 
-    /// Where its server listens.
+    /// Returns the server's address.
     fn server(sandbox: &Sandbox<Self>) -> SocketAddr;
 
-    /// A pool on it through a proxy.
+    /// Returns a pool that connects through a proxy.
     fn through(sandbox: &Sandbox<Self>, proxy: SocketAddr, connections: u32) -> Pool<Self>;
 }
 
@@ -288,7 +289,7 @@ impl Wired for Postgres {
 }
 
 impl Wired for MySql {
-    // It asks for everything one by one: five times as many.
+    // MySQL sends each statement separately, which takes five times as many packets.
     const STEP: usize = 5;
 
     fn server(sandbox: &Sandbox<Self>) -> SocketAddr {
@@ -306,27 +307,27 @@ impl Wired for MySql {
     }
 }
 
-/// What is dropped when the packet comes.
+/// The thing to drop when the packet arrives.
 #[derive(Debug, Clone, Copy)]
 enum Dropped {
-    /// A runtime that has nothing but the inbox.
+    /// A runtime that runs only the inbox.
     Runtime,
-    /// The future of `run_until`. The runtime goes on, and its workers end on their own.
+    /// The `run_until` future. The runtime keeps running, and the workers stop in the background.
     RunUntil,
 }
 
 impl Dropped {
-    /// Of so many packets in a row one is dropped at.
+    /// Returns the number of packets between drop points.
     const fn step<Db: Wired>(self) -> usize {
         match self {
             Self::Runtime => Db::STEP,
-            // The workers end in their own time, which takes longer.
+            // Each drop takes longer, because the workers stop in the background.
             Self::RunUntil => 3 * Db::STEP,
         }
     }
 }
 
-/// Drops an inbox at each packet that the work on `kinds` takes, from the one behind `first` others; how many there are.
+/// Drops an inbox at each drop point after `first` packets, while it processes `kinds`. Returns the packet count.
 async fn at_each_packet<Db: Wired>(
     dropped: Dropped,
     first: usize,
@@ -371,7 +372,7 @@ async fn at_each_packet<Db: Wired>(
         Db::assert_clean(&pool).await;
         assert_consistent(&sandbox).await;
 
-        // What is left is done by whoever comes next, on the same pool.
+        // A new inbox on the same pool finishes the remaining work.
         if !is_done {
             let running = inbox(&pool, &broker, "orders", 1, &register).await;
             let running = Running::start(running);
@@ -386,7 +387,7 @@ async fn at_each_packet<Db: Wired>(
     unreachable!("there are not so many numbers")
 }
 
-/// Runs an inbox in a runtime of its own and drops that when the packet comes. Answers whether everything was done before.
+/// Runs an inbox in a new runtime, and drops that when the packet arrives. Returns `true` if the work finished first.
 async fn drop_runtime<Db: TestDatabase>(
     inbox: Inbox<Db>,
     broker: MemoryBroker,
@@ -409,15 +410,14 @@ async fn drop_runtime<Db: TestDatabase>(
         });
         let passes = first(&tells, || ended.is_finished());
         drop(runtime);
-        // Until here the packet has not gone on.
+        // The packet is held until this point.
         passes.is_continue()
     })
     .await
     .unwrap()
 }
 
-/// Runs an inbox in this runtime and drops its `run_until` when the packet comes. Answers whether everything was done
-/// before.
+/// Runs an inbox, and drops its `run_until` when the packet arrives. Returns `true` if the work finished first.
 async fn drop_run_until<Db: TestDatabase>(
     inbox: Inbox<Db>,
     broker: &MemoryBroker,
@@ -441,7 +441,7 @@ async fn drop_run_until<Db: TestDatabase>(
         move || {
             let passes = first(&tells, || ended.is_finished());
             abort.abort();
-            // The workers have to hear of it before they hear of the packet.
+            // The workers must notice the drop before they receive the packet.
             std::thread::sleep(Duration::from_millis(2));
             passes.is_continue()
         }
@@ -456,7 +456,7 @@ async fn drop_run_until<Db: TestDatabase>(
     is_done
 }
 
-/// Waits for the packet, or until everything is done without it.
+/// Waits until the packet arrives or the work is finished.
 fn first(
     tells: &mpsc::Receiver<mpsc::Sender<()>>,
     is_done: impl Fn() -> bool,
@@ -470,14 +470,14 @@ fn first(
     }
 }
 
-/// Every kind of message, in every way of dispatch.
+/// Covers every kind of message in every dispatch mode.
 async fn at_each_packet_in_each_way<Db: Wired>(
     dropped: Dropped,
     register: fn(InboxBuilder<Db>, Way) -> InboxBuilder<Db>,
 ) {
     let mut all = Vec::new();
     for kinds in [&["m"][..], &["twice"], &["retry"], &["dead"], &["broken"]] {
-        // Elsewhere each time, for they have much in common.
+        // Varies the offset, because these runs have many packets in common.
         let first = all.len() % dropped.step::<Db>();
         all.push(at_each_packet(dropped, first, Way::Alone, kinds, register).await);
     }
@@ -486,7 +486,7 @@ async fn at_each_packet_in_each_way<Db: Wired>(
         ways.push(Way::Flush);
     }
     for way in ways {
-        // Claims are made with the commit before them, and duplicates among them.
+        // Covers claims that are sent with the previous commit, including duplicates.
         let several = &["m", "twice", "m", "broken", "m"];
         let first = all.len() % dropped.step::<Db>();
         all.push(at_each_packet(dropped, first, way, several, register).await);

@@ -1,11 +1,13 @@
-//! Whatever is dropped, wherever it waits: no pooled connection is in a transaction or has our settings, effect and claim
-//! stand or fall together, and what was not done is done by a later run, once.
+//! Cancel safety. After a future is dropped at any await point, pooled connections are clean, effects and claims match,
+//! and a later run finishes the remaining work exactly once.
 //!
-//! Three ways to drop, since each reaches another part: the operations of a session, at each of their polls, in a
-//! runtime that goes on; the whole runtime of an inbox, at each packet between it and its database (SQLite has none, MariaDB is
-//! asked five times as often: at every fifth); and the future of `run_until`, at every third of those places.
+//! The tests drop three things, because each reaches different code:
+//!
+//! - A session's operations, at each poll, while the runtime keeps running.
+//! - An inbox's whole runtime, at each database packet. MariaDB uses every fifth packet, and SQLite has no packets.
+//! - The `run_until` future, at every third of those points.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 mod assertions;
 mod inboxes;

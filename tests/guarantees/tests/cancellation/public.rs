@@ -1,4 +1,4 @@
-//! The futures that an application awaits, dropped half-way as a time-out or a closed HTTP request drops them.
+//! Drops the futures of the public API partway, as a timeout or a closed HTTP request would.
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database};
 use inbox_runtime::admin::{Admin, Filter};
@@ -8,10 +8,10 @@ use sqlx::Pool;
 
 use crate::sessions::{Answering as _, polled};
 
-/// Drops `work` after one poll, after two, and so on until it ends by itself.
+/// Drops `work` after one poll, then after two, and so on until it completes.
 async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl AsyncFn() -> T) {
     for polls in 1.. {
-        // Or the polls would be spent on connecting.
+        // Otherwise the polls would be spent on connecting.
         drop(tokio::join!(pool.acquire(), pool.acquire()));
         let is_done = polled(polls, true, work()).await.is_some();
         Db::assert_clean(pool).await;

@@ -1,5 +1,4 @@
-//! The operations of a session, dropped at each of their polls in a runtime in which the pool could take the connection
-//! back.
+//! Drops a session's operations at each poll, while the runtime keeps running and the pool can reuse the connection.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -21,8 +20,7 @@ use sqlx::{MySql, Pool, Postgres, Sqlite};
 use crate::assertions::{assert_consistent, assert_each_once};
 use crate::inboxes::Wired as _;
 
-/// Polls `future` at most so often, then drops it: at once, or when it would be polled again, which is when what it
-/// waited for has come.
+/// Polls `future` at most `polls` times. Then drops it, either immediately (`at_once`) or when it is next woken.
 pub(crate) async fn polled<F: Future>(polls: usize, at_once: bool, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut left = polls;
@@ -45,13 +43,13 @@ pub(crate) async fn polled<F: Future>(polls: usize, at_once: bool, future: F) ->
 enum Work {
     /// Claim, handler, commit.
     One,
-    /// The same for two, the second of which is claimed with the first one's commit.
+    /// Two messages. The second is claimed together with the first one's commit.
     Ahead,
-    /// Three in one transaction, the last of which is taken back.
+    /// Three messages in one transaction. The last is rolled back.
     Shared,
-    /// A duplicate, and one that is claimed with its end.
+    /// A duplicate, and a message that is claimed as the duplicate's transaction ends.
     Duplicate,
-    /// A failure that is rolled back and counted; then it succeeds.
+    /// A failure that is rolled back and counted, followed by a success.
     Failure,
     /// A dead letter.
     Dead,
@@ -91,9 +89,9 @@ const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> CommitRequest<'a> {
     }
 }
 
-/// Where sessions have their connections from.
+/// Provides the pool for sessions.
 pub(crate) trait Answering: TestDatabase {
-    /// A pool whose answers are not there before somebody waits for them.
+    /// Returns a pool whose responses never arrive before the client waits for them.
     async fn unhurried(sandbox: &Sandbox<Self>) -> (Pool<Self>, Option<Tap>) {
         (sandbox.pool.clone(), None)
     }
@@ -103,8 +101,7 @@ impl Answering for MySql {}
 impl Answering for Sqlite {}
 
 impl Answering for Postgres {
-    // It is asked little at a time, and on a busy machine it has answered before the client goes on: in one poll
-    // everything would be done.
+    // On a busy machine, PostgreSQL can respond before the client continues, so one poll would complete everything.
     async fn unhurried(sandbox: &Sandbox<Self>) -> (Pool<Self>, Option<Tap>) {
         let tap = Tap::to(Self::server(sandbox), || Unhurried).await;
         (Self::through(sandbox, tap.address(), 3), Some(tap))
@@ -154,7 +151,6 @@ impl<Db: Answering> Bench<Db> {
         Session::open(&self.pool, Arc::clone(&self.session_config)).await
     }
 
-    /// The message with its claim.
     fn claims<'a>(&'a self, claims: &'a [Claim<'a>]) -> Claims<'a> {
         Claims {
             begin: &self.begin,
@@ -176,7 +172,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Everything that a worker does for these, from the pool and back to it.
+    /// Does a worker's job for these messages, from acquiring a connection to releasing it.
     async fn work(bench: &Bench<Db>, work: Work, ids: &[String; 3]) -> Result<(), sqlx::Error> {
         let envelopes = ids.each_ref().map(|id| order(id));
         let claims: Vec<Claim<'_>> =
@@ -239,7 +235,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Claims, keeps the message as a dead letter, and withdraws the claim.
+    /// Claims the message, dead-letters it, and withdraws the claim.
     async fn dead(
         bench: &Bench<Db>,
         session: &mut Session<Db>,
@@ -259,7 +255,7 @@ on_each_database! {
         session.commit().await
     }
 
-    /// As the redelivery of a message does it.
+    /// Processes a redelivery of the message.
     async fn again(bench: &Bench<Db>, id: &str) -> Result<(), sqlx::Error> {
         let envelope = order(id);
         let claims = [Claim::new(key(id), &envelope)];
@@ -298,7 +294,7 @@ on_each_database! {
                     if matches!(which, Work::Duplicate) {
                         again(&bench, &ids[0]).await.unwrap();
                     }
-                    // Dropped in this runtime, where the pool can take a connection back.
+                    // The runtime keeps running, so the pool can take the connection back.
                     is_done = match polled(polls, at_once, work(&bench, which, &ids)).await {
                         Some(worked) => worked.map(|()| true).unwrap(),
                         None => false,

@@ -1,4 +1,4 @@
-//! The ways in which an adapter is made wrong on purpose.
+//! Deliberate faults for adapters.
 
 use std::cell::Cell;
 
@@ -9,7 +9,6 @@ use axum::http::header::RETRY_AFTER;
 use axum::middleware::Next;
 use axum::response::Response;
 
-/// What is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     Nothing,
@@ -36,7 +35,7 @@ pub(crate) enum Fault {
     AnswersOnce,
     SettlesTenAtMost,
     NeverReclaims,
-    // Of an HTTP endpoint.
+    // Faults of an HTTP endpoint.
     AcceptsAtOnce,
     AcceptsNacks,
     AcceptsWhatIsInvalid,
@@ -45,11 +44,11 @@ pub(crate) enum Fault {
 }
 
 thread_local! {
-    /// The fault of the rigs that this thread makes. As a type parameter it would compile the suite once per fault.
+    /// The fault of the rigs that this thread creates. A type parameter would compile the suite once per fault.
     pub(crate) static FAULT: Cell<Fault> = const { Cell::new(Fault::Nothing) };
 }
 
-/// Middleware that gives a sound endpoint the fault.
+/// Middleware that injects the fault into a correct endpoint.
 pub(crate) async fn falsify(State(fault): State<Fault>, request: Request, next: Next) -> Response {
     if fault == Fault::AcceptsAtOnce {
         let (head, body) = request.into_parts();

@@ -1,4 +1,4 @@
-//! Kafka: a topic with one partition, whose records come in their order, and with four where a load is to be shared.
+//! Kafka. Topics have one partition to preserve order, or four for cases that share a load.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(crate) struct Topic {
 impl Rig for Topic {
     type Source = KafkaSource;
 
-    // A member that died is missed after six seconds, and a group is not shared out at once.
+    // Detecting a dead member takes six seconds, and the rebalance takes more.
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
@@ -38,7 +38,6 @@ impl Rig for Topic {
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
         let server = Server::new("kafka", setup);
-        // In their order but where the load is to be shared.
         let partitions = if setup == Setup::SharedLoad { 4 } else { 1 };
         let brokers = server.url("KAFKA_BROKERS");
         Ok(Self {

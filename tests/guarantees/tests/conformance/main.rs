@@ -1,5 +1,5 @@
-//! Every broker adapter of this project passes the conformance suite, and the suite catches adapters that are wrong.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+//! Every broker adapter passes the conformance suite, and the suite catches faulty adapters.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]

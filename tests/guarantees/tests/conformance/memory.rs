@@ -1,4 +1,4 @@
-//! The in-memory broker, as itself and in the manner of others.
+//! The in-memory broker, with its own capabilities and with those of other brokers.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use inbox_runtime::{BoxError, Envelope};
 
 const QUEUE: &str = "orders";
 
-/// What the broker behaves like.
+/// The behavior that the broker imitates.
 pub(crate) trait Manner: Send + Sync + 'static {
-    /// Whether it takes deliveries away.
+    /// Whether the broker revokes deliveries.
     const TAKES_AWAY: bool = true;
 
     fn capabilities(setup: Setup) -> Capabilities;
 }
 
-/// Like itself.
+/// The broker's default behavior.
 pub(crate) struct Itself;
 
 impl Manner for Itself {
@@ -33,7 +33,7 @@ impl Manner for Itself {
     }
 }
 
-/// No delays, hand-backs are counted, a delivery has its time.
+/// Has no delays, counts nacks, and has an ack deadline.
 pub(crate) struct AsRabbitMq;
 
 impl Manner for AsRabbitMq {
@@ -45,7 +45,7 @@ impl Manner for AsRabbitMq {
     }
 }
 
-/// Delays, and a lease that is extended.
+/// Has delays, and a lease that can be extended.
 pub(crate) struct AsJetStream;
 
 impl Manner for AsJetStream {

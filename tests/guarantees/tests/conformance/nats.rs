@@ -17,18 +17,18 @@ use tokio::sync::RwLock;
 
 use super::shared::Server;
 
-/// What an assignment leaves unsettled comes again after this time. A machine may stand still for half of it.
+/// The time until an unsettled message is redelivered. This tolerates a machine stall of half that time.
 const ACK_WAIT: Duration = Duration::from_secs(6);
 const SHORT: Duration = Duration::from_secs(2);
 
 pub(crate) struct JetStream<const EXTENDED: bool> {
-    /// Replaced by one over a new connection after a restart.
+    /// Replaced with a new connection after a restart.
     stream: RwLock<TestStream>,
     url: String,
     name: String,
     ack_wait: Duration,
     server: Server,
-    /// What the sources connect through, to be cut.
+    /// Sources connect through this proxy, so that a case can cut their connections.
     tap: Tap,
     published: Mutex<HashSet<String>>,
 }
@@ -46,8 +46,8 @@ impl<const EXTENDED: bool> JetStream<EXTENDED> {
         }
     }
 
-    /// Messages as the server stores them. It carries no blank id, and under `Nats-Msg-Id` it would drop a copy that comes too
-    /// soon, so copies have their id under that name in lower case, which only the source reads.
+    /// Adapts messages to the server, which cannot carry a blank id and deduplicates on `Nats-Msg-Id`. Copies carry
+    /// their id in the lowercase header, which only the source reads.
     fn as_stored(&self, messages: &[Envelope]) -> Vec<Envelope> {
         let mut published = self.published.lock().unwrap();
         let stored = messages.iter().map(|message| {
@@ -130,8 +130,8 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     }
 
     async fn crash(&self) -> Result<(), BoxError> {
-        // The server writes acks to its disk a little after it confirmed them; what a crash makes it forget comes again
-        // when its time is over, which may be after the case has ended.
+        // The server persists acks shortly after confirming them. An ack lost in the crash would cause a redelivery,
+        // possibly after the case has ended.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.server.command(OwnServer::crash)
     }
@@ -155,7 +155,7 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
 
 suite!(JetStream<true>);
 
-/// The one case that differs without the extension.
+/// The only case that differs when leases are not extended.
 #[test]
 fn what_takes_longer_than_an_unextended_lease_bills_once() {
     conformance::test::<JetStream<false>>(Case::Window, module_path!());

@@ -13,11 +13,11 @@ use tokio::sync::RwLock;
 
 use super::shared::Server;
 
-/// The short window, as the server and the source are told it.
+/// The short ack deadline, as a server setting and as the source's setting.
 const WINDOW: (&str, Duration) = ("consumer_timeout = 5000", Duration::from_secs(5));
 
 pub(crate) struct Rabbit<const QUORUM: bool> {
-    /// Replaced by one over a new connection after a restart.
+    /// Replaced with a new connection after a restart.
     queue: RwLock<TestQueue>,
     broker: RabbitMq,
     url: String,
@@ -50,12 +50,12 @@ impl<const QUORUM: bool> Rabbit<QUORUM> {
 impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     type Source = RabbitMqSource;
 
-    // By default the server looks for expired deliveries only once a minute.
+    // By default, the server checks for expired deliveries only once a minute.
     const TIMEOUT: Duration = Duration::from_secs(150);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            // It would be the same server for a second time.
+            // This would test the same server setting again.
             Ability::ShortWindow if !QUORUM => {
                 Some("consumer_timeout is the server's, and proven with a quorum queue")
             }
@@ -79,7 +79,7 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
         })
     }
 
-    /// Every setup has a settle window and no lease: not worth starting a server for.
+    /// All setups have an ack deadline and no lease, so there is no need to start a server.
     async fn capabilities(_setup: Setup) -> Result<Capabilities, BoxError> {
         Ok(Self::fresh(Setup::Shared).await?.source().capabilities())
     }
@@ -115,8 +115,8 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
     }
 
     async fn crash(&self) -> Result<(), BoxError> {
-        // The server writes the names of its quorum queues half a second after the last declaration at the soonest, and
-        // one that dies before that does not find them again, whatever it has confirmed.
+        // The server persists the names of quorum queues at least 500 ms after the last declaration. If it crashes
+        // earlier, it loses those queues, including confirmed messages.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.server.command(OwnServer::crash)
     }

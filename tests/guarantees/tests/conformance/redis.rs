@@ -13,16 +13,16 @@ use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;
 
-/// What an assignment leaves unsettled comes again after this time. A machine may stand still for two thirds of it.
+/// The time until an unsettled message is redelivered. This tolerates a machine stall of two thirds of that time.
 const LEASE: Duration = Duration::from_secs(6);
-/// For the case that fails if a lease runs out: the machine may stand still for six seconds.
+/// For the case that fails if a lease expires. This tolerates a machine stall of six seconds.
 const KEPT: Duration = Duration::from_secs(9);
 
 pub(crate) struct Stream {
     stream: TestStream,
     lease: Duration,
     server: Server,
-    /// What the sources connect through, to be cut.
+    /// Sources connect through this proxy, so that a case can cut their connections.
     tap: Tap,
 }
 

@@ -1,4 +1,4 @@
-//! What the rigs of real brokers have in common.
+//! Support code for the rigs of real brokers.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::task::block_in_place;
 
-/// Up to so many messages are published one by one, in order. Of more, so many are in flight at a time.
+/// Up to this many messages are published one by one, in order. For more messages, this is the concurrency.
 const IN_FLIGHT: usize = 64;
 
 /// A case's own server, or the shared one.
@@ -35,7 +35,7 @@ impl Server {
         Ok(())
     }
 
-    /// A RabbitMQ that has just started never confirms what is for a quorum queue without a leader.
+    /// Just after startup, RabbitMQ never confirms a message for a quorum queue that has no leader yet.
     pub(crate) fn confirm_timeout(&self) -> Duration {
         Duration::from_secs(if self.0.is_some() { 3 } else { 30 })
     }
@@ -70,7 +70,8 @@ impl Server {
         let mut time_limit = TimeLimit::new(Duration::from_secs(60));
         loop {
             match publisher.publish(destination, message).await {
-                // A server that has just started listens before it has found its queues. A retry is a duplicate at worst.
+                // A restarted server accepts connections before it has loaded its queues. At worst, a retry is a
+                // duplicate.
                 Err(error) if self.0.is_some() && time_limit.has_time_left() => {
                     tracing::info!(%error, "publishing again");
                     tokio::time::sleep(Duration::from_millis(100)).await;

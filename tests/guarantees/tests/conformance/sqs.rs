@@ -11,10 +11,10 @@ use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;
 
-/// What an assignment leaves unsettled comes again after this time. A machine may stand still for half of it.
+/// The time until an unsettled message is redelivered. This tolerates a machine stall of half that time.
 const VISIBILITY: Duration = Duration::from_secs(6);
 const SHORT: Duration = Duration::from_secs(4);
-/// For the case that fails if a lease runs out: the machine may stand still for six seconds.
+/// For the case that fails if a lease expires. This tolerates a machine stall of six seconds.
 const KEPT: Duration = Duration::from_secs(9);
 
 struct Queue<const FIFO: bool, const EXTENDED: bool> {
@@ -66,7 +66,7 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
         }
     }
 
-    /// All are of one group, which only a FIFO queue minds.
+    /// Uses one message group, which matters only to a FIFO queue.
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
         let keyed: Vec<_> = messages
             .iter()
@@ -86,8 +86,8 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
 
     async fn start(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::again)?;
-        // An ack is answered before its delete, so the case cannot know of those that were lost, and would end before
-        // their messages come again.
+        // An ack returns before its delete is sent, so the case cannot know about lost deletes. Without this wait, it
+        // would end before those messages are redelivered.
         self.queue.until_empty().await;
         Ok(())
     }
@@ -107,7 +107,6 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
 
 suite!(Standard);
 
-/// C25, without the extension.
 #[test]
 fn what_takes_longer_than_an_unextended_visibility_bills_once() {
     conformance::test::<Unextended>(Case::Window, module_path!());

@@ -1,4 +1,4 @@
-//! Webhooks: in the place of a broker there is a sender, which signs and tries again until it hears a 2xx.
+//! Webhooks. The broker's role is played by a sender that signs requests and retries until it gets a 2xx.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -27,15 +27,15 @@ use crate::faults::{FAULT, falsify};
 
 const SECRET: &str = "known to both ends, and to nobody else";
 
-/// Messages that the sender works on at a time: more than any case leaves unsettled.
+/// The sender's concurrency, which is more than any case leaves unsettled.
 const IN_FLIGHT: usize = 64;
 
-/// Before the next try, where the endpoint names no time.
+/// The retry delay if the response specifies none.
 const PAUSE: Duration = Duration::from_millis(50);
 
 suite!(Webhooks<60>);
 
-/// An endpoint and its sender, with a patience of so many seconds.
+/// An endpoint and its sender, with a timeout of `SECONDS`.
 pub(crate) struct Webhooks<const SECONDS: u64> {
     hook: Webhook,
     sender: Arc<Sender>,
@@ -55,7 +55,7 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
     async fn fresh(_: Setup) -> Result<Self, BoxError> {
         // Another test may get the port of a killed process, but not its path.
         let path = unique("/orders");
-        // This scheme does not sign the id, so a request without one gets as far as the runtime.
+        // This scheme does not sign the id, so a request without one reaches the runtime.
         let hook = Webhook::new(&path, HmacHeader::new("x-signature", SECRET))
             .type_header("x-type")
             .keep_header("x-umlaut")
@@ -124,7 +124,7 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
     }
 }
 
-/// Another process asks for its share of the requests.
+/// Adds another process to the load balancer.
 async fn join(State(sender): State<Arc<Sender>>, url: String) {
     sender.processes.lock().unwrap().push_back(url);
 }
@@ -132,11 +132,11 @@ async fn join(State(sender): State<Arc<Sender>>, url: String) {
 /// A sender, and the load balancer in front of the application.
 struct Sender {
     client: Client,
-    /// The endpoint in this process, for when there is no other.
+    /// The endpoint in this process, which is used if there are no others.
     home: String,
     /// The endpoints in other processes, which take turns.
     processes: Mutex<VecDeque<String>>,
-    /// Each write hangs up on the requests that are out.
+    /// Each write aborts the requests in flight.
     is_up: watch::Sender<bool>,
     in_flight: Semaphore,
     left: AtomicU64,

@@ -1,4 +1,4 @@
-//! A process that is killed at any point of the path leaves the effect stored once (case C08).
+//! A message takes effect exactly once, no matter at which fail point its process is killed.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ on_each_database! {
         a_crash_at::<Db>(FailPoint::BeforeAck).await;
     }
 
-    /// The statement would hold the claim for a minute; the server must end it with its client.
+    /// The statement would hold the claim for a minute, so the server must cancel it when the client dies.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_killed_in_a_statement_leaves_nothing_and_blocks_nobody() {
         let sandbox = Db::fresh(5).await;

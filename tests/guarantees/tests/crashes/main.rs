@@ -1,6 +1,6 @@
-//! Processes and servers that stop, die or hang lose nothing and repeat nothing.
+//! No message is lost or repeated when processes and servers stop, crash or hang.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 mod crash;
 mod processes;

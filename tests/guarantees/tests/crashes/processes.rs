@@ -1,4 +1,4 @@
-//! Copies of one message in several processes (cases C03 and C04 across processes).
+//! Copies of one message in several processes.
 
 use inbox_guarantees::child::{Consumer, Orders, number};
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -21,8 +21,7 @@ fn count(said: &[String], line: &str) -> usize {
     said.iter().filter(|said| *said == line).count()
 }
 
-/// Starts two processes on one queue, gives them eight copies of m-1, lets both enter at once, and returns what
-/// they said when all is acked.
+/// Gives eight copies of m-1 to two processes, and releases both together. Returns their output once all are acked.
 async fn two_processes_with_eight_copies(orders: &Orders, queue: &TestQueue) -> Vec<String> {
     let waiting = Orders {
         wait_at: Some(number(FailPoint::BeforeClaim)),
@@ -34,14 +33,14 @@ async fn two_processes_with_eight_copies(orders: &Orders, queue: &TestQueue) -> 
     for _ in 0..8 {
         queue.publish(order("m-1")).await;
     }
-    // Both stand before the claim: neither has written anything.
+    // Both are waiting before the claim, so neither has written anything.
     one.until("step 1 m-1").await;
     two.until("step 1 m-1").await;
     one.go().await;
     two.go().await;
     let mut said = Vec::new();
     for consumer in [&mut one, &mut two] {
-        // The broker deals the copies out in turn: four for each process.
+        // The broker distributes the copies round-robin, so each process gets four.
         for _ in 0..4 {
             consumer.until("step 6 m-1").await;
         }

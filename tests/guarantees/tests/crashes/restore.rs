@@ -61,10 +61,10 @@ on_each_database! {
 }
 
 trait Restorable: TestDatabase {
-    /// Copies the database and answers the copy's name.
+    /// Copies the database and returns the copy's name.
     async fn snapshot(sandbox: &mut Sandbox<Self>) -> String;
 
-    /// Puts the copy in the database's place.
+    /// Replaces the database with the copy.
     async fn restore(sandbox: &mut Sandbox<Self>, snapshot: &str);
 }
 
@@ -117,12 +117,12 @@ impl Restorable for MySql {
     async fn restore(sandbox: &mut Sandbox<Self>, snapshot: &str) {
         let options = sandbox.pool.connect_options();
         let name = options.get_database().expect("a database");
-        // On one connection: a new one would ask for the database that is away.
+        // Uses one connection, because a new one would try to open the dropped database.
         let mut conn = sandbox.pool.acquire().await.unwrap();
         run(&mut conn, &format!("DROP DATABASE {name}")).await;
         copy(&mut conn, snapshot, name).await;
         drop(conn);
-        // Its sessions have lost the database that they were in.
+        // The pool's sessions have lost their current database.
         sandbox.pool.close().await;
         reopen(sandbox);
     }
@@ -159,7 +159,7 @@ impl Restorable for Sqlite {
     }
 
     async fn restore(sandbox: &mut Sandbox<Self>, snapshot: &str) {
-        // The last connection takes the write-ahead log with it.
+        // Closing the last connection removes the write-ahead log.
         sandbox.pool.close().await;
         std::fs::copy(snapshot, &sandbox.url).unwrap();
         reopen(sandbox);

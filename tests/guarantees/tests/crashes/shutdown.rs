@@ -1,4 +1,4 @@
-//! A shutdown, orderly or not, leaves nothing half done.
+//! Neither a graceful nor a forced shutdown leaves work half done.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ on_each_database! {
 
     #[inbox_handler(consumer = "billing", timeout = "5m")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(slowness): State<Slowness>) -> Result<(), HandlerError> {
-        // Before the work: the others wait for the first one's row lock, and are cut off in a statement.
+        // Counts before billing, because the other handlers block on the first one's row lock and are aborted there.
         slowness.started.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
         if !slowness.takes.is_zero() {
@@ -50,7 +50,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Starts an inbox, fills its hands, and stops it.
+    /// Starts an inbox, waits until its workers and prefetch are full, and stops it.
     async fn stopped_with(takes: Duration, grace: Duration) -> (inbox_guarantees::Sandbox<Db>, MemoryBroker, inbox_runtime::ShutdownReport, Slowness, Duration) {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
@@ -84,7 +84,7 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn running_handlers_finish_within_the_grace_and_the_prefetched_go_back() {
-        // Those that share a transaction run one after another.
+        // Messages that share a transaction run in sequence.
         let takes = Duration::from_millis(if is_shared() { 150 } else { 700 });
         let (sandbox, broker, stopped, slowness, _) = stopped_with(takes, Duration::from_secs(30)).await;
         let running_at_once = workers::<Db>(3);
@@ -109,7 +109,7 @@ on_each_database! {
         let running_at_once = workers::<Db>(3);
         assert_eq!(slowness.started(), running_at_once, "no new handler starts");
         assert_eq!(stopped.aborted, running_at_once);
-        // What was not started, and what shared a transaction with what was cut off.
+        // Messages that never started, and those that shared a transaction with an aborted one.
         let most = PREFETCHED + if is_shared() { running_at_once } else { 0 };
         assert!((PREFETCHED..=most).contains(&stopped.nacked), "{stopped:?}");
         assert!(took >= grace && took < grace + Duration::from_secs(5), "{took:?}");
@@ -142,21 +142,21 @@ on_each_database! {
                     broker.publish("orders", order(&format!("m-{round}-{number}")));
                 }
                 let running = tokio::spawn(inbox.run_until(pending()));
-                // From "before the first statement" to "when all is done", in uneven steps.
+                // Ranges from before the first statement to after the last, in uneven steps.
                 tokio::time::sleep(Duration::from_micros(round * 7919 % 12_000)).await;
                 running.abort();
                 let _ = running.await;
                 if round % 3 == 0 {
-                    // Not always: the next round's workers also meet the last one's.
+                    // Only some rounds wait, so that in the others the new workers overlap with the old.
                     eventually("the workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
                 }
             }
             eventually("the last workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
-            // Dropped means stopped: nobody takes what comes now.
+            // A dropped inbox takes no new messages.
             broker.publish("orders", order("late"));
             tokio::time::sleep(Duration::from_millis(500)).await;
             assert_eq!(sandbox.ledger_rows("late").await, 0);
-            // An ack follows a commit, and what is not acked is with the broker.
+            // Every ack follows a commit, and the broker keeps all unacknowledged messages.
             let acked = broker.settled().iter().filter(|s| s.disposition == Disposition::Ack).count();
             assert!(sandbox.ledger_total().await >= acked as i64);
             assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
@@ -198,13 +198,13 @@ mod statements_on_mysql {
         Ok(())
     }
 
-    /// The server goes on with the statement of a client that is gone, and keeps its locks.
+    /// The server keeps running the statement of a disconnected client, and keeps its locks.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_statement_of_a_handler_that_was_cut_off_has_ended_when_the_process_does() {
         let sandbox = MySql::fresh(6).await;
         let url = sandbox.url.clone();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        // A process: nothing goes on in the background when it is over.
+        // Simulates a process: no background task outlives this runtime.
         let process = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

@@ -1,4 +1,4 @@
-//! A message that ends its process is counted and given up; what was in work beside it is not (corner K15).
+//! A message that crashes its process is eventually dead-lettered, but other messages in flight are not.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use inbox_runtime::brokers::QueueKind;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 
-/// Messages beside the one that kills.
+/// The number of harmless messages.
 const INNOCENTS: usize = 12;
 
 fn orders<Db: TestDatabase>(sandbox: &Sandbox<Db>, queue: &TestQueue) -> Orders {
@@ -73,7 +73,7 @@ on_each_database! {
         }
     }
 
-    /// A deploy that does not kill counts nothing.
+    /// A deploy with a graceful shutdown costs no attempt.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_start_that_a_shutdown_cuts_off_is_not_counted() {
         let sandbox = Db::fresh(8).await;
@@ -106,7 +106,7 @@ on_each_database! {
 }
 
 trait UntilDeath {
-    /// Whether a dead letter came before the consumer died.
+    /// Returns `true` if a dead letter appeared before the consumer died.
     async fn until_dead_letter_or_death(&self, consumer: Consumer) -> bool;
 }
 

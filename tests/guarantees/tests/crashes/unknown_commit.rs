@@ -1,6 +1,7 @@
-//! A COMMIT whose answer does not come back is neither success nor failure: nothing is acked on it and nothing
-//! is counted: a claim on the primary says that it was committed, no claim says nothing, and then the redelivery's claim
-//! finds out (corners K6 and K7). SQLite answers within the process.
+//! An in-doubt commit is neither a success nor a failure: it causes no ack and costs no attempt.
+//!
+//! If the claim exists on the primary, the commit succeeded. A missing claim proves nothing, so the redelivery's claim
+//! decides. SQLite runs in the process, so its responses cannot be lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,7 +31,7 @@ impl Entered {
     }
 }
 
-/// A proxy to the server of `sandbox`, and a pool of three connections through it.
+/// Starts a proxy to the server of `sandbox`, with a pool of three connections through it.
 async fn through_a_proxy<Db: Proxied>(sandbox: &Sandbox<Db>) -> (FaultProxy, Pool<Db>) {
     let (proxy, options) = Db::proxy_to(sandbox).await;
     let pool = PoolOptions::new()
@@ -40,7 +41,7 @@ async fn through_a_proxy<Db: Proxied>(sandbox: &Sandbox<Db>) -> (FaultProxy, Poo
     (proxy, pool)
 }
 
-/// Waits for that many settles.
+/// Waits until `count` deliveries are settled.
 async fn settled(broker: &MemoryBroker, count: u64) {
     TimeLimit::new(Duration::from_secs(30))
         .wait_for(broker.until_settled(count))
@@ -56,7 +57,7 @@ fn acks(broker: &MemoryBroker) -> usize {
         .count()
 }
 
-/// Everything was handed back until the one ack at the end.
+/// Asserts that every delivery was nacked except the last, which was acked.
 fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     let settled = broker.settled();
     assert!(
@@ -75,8 +76,8 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     );
 }
 
-/// The claim was found before the broker was asked for anything. With acks after a flush the message takes a second
-/// pass, as a duplicate: the session that found the claim cannot flush what a lost one committed.
+/// Asserts that the claim was found without a redelivery. With acks after a flush, the message takes a second pass as a
+/// duplicate, because the session that found the claim cannot flush a lost session's commit.
 fn assert_acked_at_once(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
     let verdicts: Vec<_> = settled.iter().map(|settled| settled.disposition).collect();
@@ -94,7 +95,7 @@ on_each_server! {
         State(entered): State<Entered>,
         Attempt(attempt): Attempt,
     ) -> Result<(), HandlerError> {
-        // A count that the success forgets again would have been one all the same.
+        // Checks here, because a success deletes the count of attempts.
         if attempt != 1 {
             return Err(HandlerError::reject("the unknown outcome was counted"));
         }
@@ -202,8 +203,8 @@ on_each_server! {
         running.stop().await;
     }
 
-    /// The partition leaves the claim locked by a session that will never commit: nobody may conclude anything
-    /// from that until the server has ended it.
+    /// After the partition, a session that will never commit holds the claim. The outcome is unknown until the server
+    /// closes that session.
     #[tokio::test(flavor = "multi_thread")]
     async fn while_a_cut_off_commit_holds_the_claim_its_redelivery_is_neither_acked_nor_counted() {
         let sandbox = Db::fresh(3).await;
@@ -213,7 +214,7 @@ on_each_server! {
         proxy.at_commits(&[AtCommit::FreezeBefore]);
         broker.publish("orders", order("m-1"));
         let running = Running::start(inbox);
-        // Unknown, and then twice in work elsewhere.
+        // One in-doubt commit, and then two deliveries that find the claim locked.
         settled(&broker, 3).await;
         assert_eq!(acks(&broker), 0);
         assert_eq!(entered.times(), 1);
@@ -248,7 +249,7 @@ on_each_server! {
     }
 }
 
-/// PostgreSQL claims it in the text that commits, and answers both at once.
+/// Applies only to MySQL. PostgreSQL sends the commit and the next claim in one round trip.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_that_hangs_behind_a_commit_is_no_failure_of_the_committed_message_on_mysql() {
     let sandbox = MySql::fresh(3).await;
@@ -308,7 +309,7 @@ mod slow {
             Postgres::number(&admin, waiting).await >= 1
         })
         .await;
-        // The unknown outcome, and then twice a copy in work elsewhere: the server's session still holds the claim.
+        // One in-doubt commit, and then two deliveries that find the claim locked by the waiting session.
         settled(&broker, 3).await;
         assert_eq!(acks(&broker), 0, "{:?}", broker.settled());
         assert_eq!(entered.times(), 1);

@@ -1,4 +1,4 @@
-//! A client that repeats its request gets the first answer, and nothing of a request that failed is kept.
+//! A client that repeats its request gets the first response. A failed request stores nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const ORDER: &str = r#"{"account":"acc-1","amount":100}"#;
 /// One instance of an application.
 struct Api {
     url: String,
-    /// A handler that is told to `wait` meets the test here twice.
+    /// A handler that is told to `wait` waits at this barrier twice.
     meeting: Arc<Barrier>,
     monitor: Monitor,
     _running: Running,
@@ -55,7 +55,7 @@ impl Api {
             .source("api", endpoint)
             .register(handler)
             .state(Arc::clone(&meeting))
-            // Neither may apply to a client.
+            // Neither shared transactions nor the claim timeout may apply to a client's request.
             .messages_per_transaction(8)
             .skip_slow_start()
             .claim_timeout(Duration::from_secs(120));
@@ -73,7 +73,7 @@ impl Api {
         }
     }
 
-    /// Asks again after a conflict, as a client would: a session that was closed may hold its claim a little longer.
+    /// Retries after a 409, as a client would, because a closed session may hold its claim a little longer.
     async fn post(&self, key: &str, then: &str, body: &'static str) -> HttpResponse {
         for _ in 0..300 {
             let response = self.post_once(key, then, body).await;
@@ -92,7 +92,7 @@ impl Api {
     }
 }
 
-/// Never the same twice, and with the bytes that separate its parts in the database.
+/// Returns a unique response that contains the separator bytes of the stored format.
 fn receipt() -> Response {
     let number = fastrand::u64(..).to_string();
     Response::new(201)

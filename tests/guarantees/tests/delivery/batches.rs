@@ -1,4 +1,4 @@
-//! A handler of batches sees each message once, new and decoded, and a message that does not work harms no other.
+//! A batch handler receives each new message once, decoded. A bad message does not affect the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use inbox_runtime::{
 };
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres, QueryBuilder, Sqlite};
 
-/// What a handler of batches was called with, and what it is to do.
+/// Records a batch handler's calls, and controls its behavior.
 #[derive(Clone, Default)]
 struct Calls(Arc<Mutex<Noted>>);
 
@@ -25,7 +25,7 @@ struct Calls(Arc<Mutex<Noted>>);
 struct Noted {
     /// The ids of each call.
     calls: Vec<Vec<String>>,
-    /// What calls with a message do after their work.
+    /// The action that a call takes after its work, if it contains this message.
     does: HashMap<String, Does>,
     /// How long each call takes.
     takes: Duration,
@@ -56,7 +56,7 @@ impl Calls {
         calls
     }
 
-    /// Enters a call; what to do at its end, and how long it takes.
+    /// Records a call, and returns its action and duration.
     fn enter(&self, ids: Vec<String>) -> (Option<Does>, Duration) {
         self.noted(|noted| {
             let does = ids.iter().find_map(|id| noted.does.get(id).copied());
@@ -86,13 +86,13 @@ impl Calls {
     }
 }
 
-/// What becomes of a COMMIT of the handler.
+/// The effect of a handler's own COMMIT.
 enum Commit {
     /// It makes everything durable.
     Done,
-    /// It is refused, and the transaction goes on.
+    /// It is rejected, and the transaction stays open.
     Ignored,
-    /// It is refused, and the transaction is over.
+    /// It is rejected, and the transaction ends.
     Refused,
 }
 
@@ -117,7 +117,7 @@ where
     Db: InboxDatabase,
     for<'t> &'t mut Tx<Db>: sqlx::Executor<'t, Database = Db>,
 {
-    // On MariaDB and SQLite it is refused, which is an error.
+    // MariaDB and SQLite reject this with an error.
     let _ = tx.execute(sqlx::raw_sql(AssertSqlSafe(how))).await;
     Ok(())
 }
@@ -133,10 +133,10 @@ fn id(number: usize) -> String {
     format!("m-{number}")
 }
 
-/// As many messages as wait before the one worker begins.
+/// The size of the backlog when the worker starts.
 const MANY: usize = 64;
 
-/// One worker before which messages wait.
+/// One worker with a backlog.
 struct Ledger<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     broker: MemoryBroker,
@@ -145,7 +145,7 @@ struct Ledger<Db: TestDatabase> {
 }
 
 impl<Db: TestDatabase> Ledger<Db> {
-    /// Publishes, then starts the inbox, so that everything waits when the first batch is taken.
+    /// Publishes before starting the inbox, so that the first batch finds a backlog.
     async fn with<H: Handler<Db = Db>>(
         handler: H,
         calls: Calls,
@@ -181,7 +181,7 @@ impl<Db: TestDatabase> Ledger<Db> {
         acks.count()
     }
 
-    /// All but `dead` are stored and acked once.
+    /// Asserts that all messages except `dead` were stored and acked once.
     async fn harmed_nobody_but(&self, dead: &[usize]) {
         for number in 0..MANY {
             let id = id(number);
@@ -227,7 +227,7 @@ on_each_database! {
         let calls = ledger.calls.all();
         assert_eq!(calls.concat(), (0..MANY).map(id).collect::<Vec<_>>());
         assert!(calls.iter().all(|call| call.len() <= 32), "{calls:?}");
-        // The first call may have come before the rest was taken from the source.
+        // The first call may start before the other messages are fetched.
         assert!(calls.len() <= 4, "{} calls", calls.len());
         ledger.running.stop().await;
     }
@@ -237,7 +237,7 @@ on_each_database! {
         let twice = many().chain(many());
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), twice, |b| b).await;
         all_acked(&ledger.broker).await;
-        // And known ones between new ones.
+        // Mixes duplicates with new messages.
         for number in 0..2 * MANY {
             ledger.broker.publish("orders", order(&id(number)));
         }
@@ -291,7 +291,7 @@ on_each_database! {
         ledger.harmed_nobody_but(&[40]).await;
         assert_eq!(ledger.sandbox.dead_letters().await, [reason]);
         let calls = ledger.calls.all();
-        // 32, 16, 8, 4, 2, alone; once more alone for each attempt.
+        // Batches of 32, 16, 8, 4 and 2, then alone, and once more for each attempt.
         let with_it = calls.iter().filter(|call| call.contains(&id(40))).count();
         assert!(with_it <= 5 + 1 + 2, "{with_it} calls with it");
         assert!(calls.len() <= 4 + 2 * 5 + 2, "{} calls", calls.len());
@@ -368,7 +368,7 @@ on_each_database! {
         }
         all_acked(&ledger.broker).await;
         assert_eq!(ledger.calls.all(), [(0..8).map(id).collect::<Vec<_>>()]);
-        // Not full: it waits, and then goes as it is.
+        // A partial batch runs when its linger time is over.
         ledger.broker.publish("orders", order("last"));
         all_acked(&ledger.broker).await;
         assert_eq!(ledger.calls.all().last().unwrap(), &["last"]);
@@ -421,7 +421,7 @@ async fn post_as_a_set(
     Ok(())
 }
 
-/// The same without arrays: a list of rows, and a row for each account.
+/// The same without arrays: a multi-row insert, and one row per account.
 macro_rules! post_as_lists {
     ($name:ident, $Db:ident, $add:literal) => {
         #[inbox_handler(consumer = "ledger", batch(max = 100))]
@@ -434,7 +434,7 @@ macro_rules! post_as_lists {
                     .push_bind(order.amount);
             });
             rows.build().execute(&mut *tx).await?;
-            // In one order everywhere.
+            // A consistent lock order avoids deadlocks.
             let mut due = BTreeMap::new();
             for order in &orders {
                 *due.entry(order.account.clone()).or_insert(0) += order.amount;
@@ -459,7 +459,7 @@ post_as_lists!(
     " ON CONFLICT (id) DO UPDATE SET balance = balance + excluded.balance"
 );
 
-/// As many workers as there can be, with accounts that they share.
+/// Runs as many workers as possible on shared accounts.
 async fn sets_lose_and_double_nothing<H: Handler>(handler: H)
 where
     H::Db: TestDatabase,

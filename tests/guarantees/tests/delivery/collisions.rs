@@ -1,5 +1,5 @@
-//! Another payload under an id that was processed is a duplicate, and, where that is asked for, kept for a person. It
-//! is never processed by itself, and what was processed stays so.
+//! A different payload with a processed id is a duplicate, and can optionally be dead-lettered as a collision. It is
+//! never processed automatically, and the original stays processed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,13 @@ use inbox_runtime::{
     inbox_handler,
 };
 
-/// Another message under the id of an order.
+/// Returns a different message with the id of an order.
 fn other(id: &str, amount: u32) -> Envelope {
     Envelope::new(format!(r#"{{"account":"acc-1","amount":{amount}}}"#))
         .id(id)
         .message_type("OrderPlaced")
 }
 
-/// The ways in which a handler gets its messages.
 #[derive(Debug, Clone, Copy)]
 enum Dispatch {
     Alone,
@@ -52,7 +51,7 @@ impl Dispatch {
     }
 }
 
-/// Delivers messages that wait together, to one worker.
+/// Delivers a backlog to one worker.
 async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     (dispatch, handler): (Dispatch, H),
@@ -99,7 +98,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// `id:amount` of what is kept as a collision.
+    /// Returns `id:amount` for each dead-lettered collision.
     async fn kept(sandbox: &Sandbox<Db>) -> Vec<String> {
         let letters = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap().dead_letters();
         let mut kept = Vec::new();
@@ -120,14 +119,14 @@ on_each_database! {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
             deliver(&sandbox, register(), true, (1..=4).map(|number| order(&format!("m-{number}")))).await;
-            // Beside new messages and honest duplicates.
+            // Mixed with new messages and true duplicates.
             let mixed = [
                 order("m-5"), other("m-1", 7), order("m-2"), other("m-3", 7), order("m-6"),
                 other("m-1", 8), other("m-1", 7), order("m-5"), order("m-7"),
             ];
             deliver(&sandbox, register(), true, mixed).await;
             assert_eq!(kept(&sandbox).await, ["m-1:7", "m-1:8", "m-3:7"], "{dispatch:?}");
-            // Among duplicates alone.
+            // Mixed with duplicates only.
             let known = [order("m-1"), other("m-2", 7), order("m-3"), other("m-1", 7), other("m-4", 7), order("m-5")];
             deliver(&sandbox, register(), true, known).await;
             let all = ["m-1:7", "m-1:8", "m-2:7", "m-3:7", "m-4:7"];
@@ -186,13 +185,13 @@ on_each_database! {
         deliver(&sandbox, register(), true, [other("m-1", 7)]).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 2, "the other collision does not hold it back");
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
-        // From now on the id stands for it.
+        // The id now belongs to the replayed payload.
         deliver(&sandbox, register(), true, [order("m-1"), other("m-1", 7)]).await;
         assert_eq!(kept(&sandbox).await, ["m-1:100", "m-1:8"]);
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
     }
 
-    /// Fails while another process waits to claim another message under its id, and processes that.
+    /// Fails while another process waits to claim a different payload with the same id, which it then processes.
     #[inbox_handler(consumer = "billing", timeout = "50s", max_attempts = 3)]
     async fn fail_before_another(
         order: OrderPlaced,
@@ -207,12 +206,12 @@ on_each_database! {
             let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, payload_hash) VALUES ('m-1', 'billing', {hash})");
             sqlx::raw_sql(sqlx::AssertSqlSafe(claim)).execute(&mut *session).await.unwrap();
         });
-        // Until it waits there.
+        // Gives the other process time to block on the claim.
         tokio::time::sleep(Duration::from_millis(300)).await;
         Err("it fails".into())
     }
 
-    /// Whether it was this message that was processed meanwhile is looked at here too.
+    /// The failure path must also compare payloads when it finds that the id was processed in the meantime.
     #[tokio::test(flavor = "multi_thread")]
     async fn another_payload_that_was_processed_while_this_one_failed_is_a_collision() {
         let sandbox = Db::fresh(10).await;

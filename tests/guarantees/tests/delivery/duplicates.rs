@@ -1,4 +1,4 @@
-//! A message that comes any number of times has its effect once.
+//! A message takes effect once, however often it is delivered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

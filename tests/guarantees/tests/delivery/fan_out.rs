@@ -1,4 +1,4 @@
-//! One delivery for several consumers, and which consumer gets which message.
+//! Routing messages to consumers, including one delivery to several consumers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -74,7 +74,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Takes whatever comes, undecoded.
+    /// Accepts any JSON payload.
     #[inbox_handler(consumer = "archive")]
     async fn archive(_any: serde_json::Value, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
         seen.note("archive", &id);
@@ -172,7 +172,7 @@ on_each_database! {
         broker.publish("us", of_type("us-placed", "OrderPlaced"));
         broker.publish("asia", of_type("asia-changed", "OrderChanged"));
         broker.publish("asia", of_type("asia-case", "orderchanged"));
-        // The CloudEvents attribute where the broker's own property says nothing.
+        // Without a type property, the CloudEvents attribute is used.
         let mut event = order("us-event").header("ce-type", "OrderChanged");
         event.message_type = None;
         broker.publish("us", event);
@@ -266,12 +266,12 @@ on_each_database! {
         for _ in 0..3 {
             let failures = sandbox.attempts("m-1").await;
             eventually("another failure", || async { sandbox.attempts("m-1").await > failures }).await;
-            // The delivery is void now, and the broker has a new one.
+            // Revokes the delivery, so the broker sends a new one.
             broker.disconnect("orders");
         }
         healed.0.store(true, Ordering::SeqCst);
         all_acked(&broker).await;
-        // And one more, after all is done.
+        // One more copy, after all consumers have finished.
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
@@ -322,7 +322,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// The claims of what comes next must not be made between two consumers: the second one's would need another
+    /// The next messages must not be claimed between two consumers, or the second consumer would need another
     /// connection.
     #[tokio::test(flavor = "multi_thread")]
     async fn after_a_panic_of_the_path_one_connection_is_still_enough() {

@@ -1,4 +1,4 @@
-//! What makes two deliveries the same message: the id that its producer gave it, whole, and nothing else.
+//! Two deliveries are the same message if and only if the producer gave them the same id.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use inbox_runtime::{
 };
 use sqlx::Pool;
 
-/// The longest id that is documented.
+/// The documented maximum length of an id.
 const N: usize = 255;
 
 #[derive(Clone, Default)]
@@ -74,7 +74,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Calls an outside service before its work, and fails twice after the call.
+    /// Calls an external service before its work, and fails twice after the call.
     #[inbox_handler(consumer = "billing")]
     async fn call_and_charge(
         order: OrderPlaced,
@@ -110,7 +110,7 @@ on_each_database! {
         let long = |last: &str| format!("{}{last}", "a".repeat(N + 44));
         broker.publish("orders", order(&long("1")));
         broker.publish("orders", order(&long("2")));
-        // Bytes are what counts: 128 characters of two bytes are one too many.
+        // The limit is in bytes, so 128 two-byte characters exceed it by one.
         broker.publish("orders", order(&"é".repeat(N / 2 + 1)));
         let longest = "a".repeat(N);
         let wide = format!("{}b", "é".repeat(N / 2));
@@ -149,7 +149,7 @@ on_each_database! {
             .build()
             .await
             .unwrap();
-        // One worker takes them in a row: all but the first claim find a session that has just committed.
+        // One worker takes them in a row, so every claim except the first follows a commit on the same session.
         for _ in 0..2 {
             for id in odd {
                 let order = order(id).message_type(format!("OrderPlaced{id}")).correlation_id(id);
@@ -178,7 +178,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
-        // Case, trailing blanks, and the two spellings of one letter: each a message of its own.
+        // Ids that differ in case, whitespace or Unicode normalization are different messages.
         let ids = ["m-1", "M-1", "m-1 ", " m-1", "caf\u{e9}", "cafe\u{301}", "m-1\n"];
         for id in ids.iter().chain(&ids) {
             broker.publish("orders", order(id));
@@ -208,7 +208,7 @@ on_each_database! {
             without_id("absent"),
             without_id("empty").id(""),
             without_id("blank").id("   "),
-            // What an adapter makes of a header that is there without a value.
+            // An adapter turns a header without a value into an empty string.
             without_id("null").header("order-id", ""),
         ];
         for envelope in bad {
@@ -313,7 +313,7 @@ on_each_database! {
         broker.publish("orders", binary("/eu", "1"));
         broker.publish("orders", structured("/eu", "1"));
         broker.publish("orders", binary("/us", "1"));
-        // Put together without the lengths, these two would be one.
+        // Without length prefixes, these two would have the same key.
         broker.publish("orders", structured("a:b", "c"));
         broker.publish("orders", structured("a", "b:c"));
         broker.publish("orders", order("no-attributes"));
@@ -377,7 +377,7 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let calls = Calls::default();
         broker.publish("orders", order("m-1"));
-        // Each attempt by an inbox of its own, as after a restart.
+        // Each attempt runs in a new inbox, as after a restart.
         for attempt in 1..=3 {
             let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), call_and_charge::handler())
                 .serve(call_and_notify::handler())
@@ -422,7 +422,7 @@ on_each_database! {
         assert_eq!(told(), 0, "the same payload is no collision");
         broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id));
         all_acked(&broker).await;
-        // A row that an older version wrote without a hash can be compared with nothing.
+        // A claim without a hash cannot be compared with the payload.
         Db::run(&sandbox.pool, "UPDATE inbox_processed_messages SET payload_hash = NULL").await;
         broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id));
         all_acked(&broker).await;
@@ -436,8 +436,7 @@ on_each_database! {
     }
 }
 
-/// What decides is the code: a duplicate, a lock conflict and a serialization failure in German are what they are in
-/// English. SQLite speaks nothing else.
+/// Errors are classified by code, so the server's language does not matter. SQLite has only English messages.
 #[cfg(feature = "servers")]
 mod slow {
     use super::*;
@@ -445,7 +444,7 @@ mod slow {
     use sqlx::mysql::MySqlPoolOptions;
     use sqlx::{Executor as _, MySql, Postgres};
 
-    /// With one attempt: a conflict that is taken for anything else is a dead letter.
+    /// Allows one attempt, so a misclassified conflict becomes a dead letter.
     macro_rules! charge_once {
         ($name:ident, $Db:ty) => {
             #[inbox_handler(consumer = "billing", max_attempts = 1)]
@@ -495,7 +494,7 @@ mod slow {
             text.contains("Division durch Null"),
             "the server speaks no German: {text}"
         );
-        // A sequence is not rolled back: each mood comes up once, at the claim and at the handler's own statement.
+        // Sequences are not rolled back, so each error occurs once at the claim and once in the handler.
         let speak = "CREATE FUNCTION speak() RETURNS trigger LANGUAGE plpgsql AS $$
              DECLARE conflict TEXT;
              BEGIN
@@ -534,7 +533,7 @@ mod slow {
             text.contains("existiert nicht"),
             "the server speaks no German: {text}"
         );
-        // As with PostgreSQL: a table of MyISAM is not rolled back.
+        // A MyISAM table is not rolled back, so it can serve as a sequence.
         let speak = |sequence: &str, table: &str| {
             format!(
                 "CREATE TABLE {sequence} ENGINE = MyISAM SELECT 0 AS n;

@@ -1,4 +1,4 @@
-//! Many copies of few messages at once: one is processed, and nothing waits for itself.
+//! Concurrent copies of a message: one is processed, and none deadlocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,7 +23,7 @@ fn retry() -> RetryPolicy {
 on_each_database! {
     slow: mysql, sqlite;
 
-    /// The first one to enter fails after 200 ms.
+    /// The first run fails after 200 ms.
     #[inbox_handler(consumer = "billing")]
     async fn fail_first(
         order: OrderPlaced,
@@ -46,7 +46,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// A second consumer of the same messages: it adds nothing to acc-1.
+    /// A second consumer of the same messages, which does not change acc-1.
     #[inbox_handler(consumer = "notifications")]
     async fn notify(_order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         sqlx::query::<Db>(with_placeholders::<Db>("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 0, $1)"))
@@ -149,7 +149,7 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn copies_in_the_hands_of_two_inboxes_are_processed_once() {
-        // Two inboxes do not know what the other has in flight, like two processes: only the claim decides.
+        // Like two processes, two inboxes do not know each other's messages in flight. Only the claim deduplicates.
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         for number in 0..30 {

@@ -1,6 +1,6 @@
-//! A message has its effect once, however often it comes and whichever messages come with it.
+//! A message takes effect once, however often it is delivered and whichever messages accompany it.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]

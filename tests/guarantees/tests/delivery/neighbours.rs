@@ -1,5 +1,5 @@
-//! What a worker cannot begin with now is done by one that is idle, and who has to be alone keeps nobody waiting for
-//! nothing. SQLite has one worker, so nobody is idle there.
+//! An idle worker takes the messages that a busy worker cannot start, and a message that must run exclusively does not
+//! block others needlessly. SQLite is excluded, because it has only one worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,11 +16,11 @@ use inbox_runtime::{
 };
 use tokio::sync::Semaphore;
 
-/// What holds slow messages up, until it is opened.
+/// Blocks slow messages until it is opened.
 #[derive(Clone)]
 struct Valve {
     open: Arc<Semaphore>,
-    /// How often a message came to it.
+    /// How often a message has reached the valve.
     reached: Arc<AtomicUsize>,
 }
 
@@ -37,7 +37,7 @@ impl Valve {
         self.open.acquire().await.unwrap().forget();
     }
 
-    /// For the first that came.
+    /// Releases the message that arrived first.
     fn let_one_pass(&self) {
         self.open.add_permits(1);
     }
@@ -75,7 +75,7 @@ struct Scene<Db: TestDatabase> {
 }
 
 impl<Db: TestDatabase> Scene<Db> {
-    /// Two workers, and what lies before them when they start.
+    /// Starts two workers with this backlog.
     async fn with(
         messages: impl IntoIterator<Item = Envelope>,
         configure: impl FnOnce(InboxBuilder<Db>) -> InboxBuilder<Db>,
@@ -105,7 +105,7 @@ impl<Db: TestDatabase> Scene<Db> {
         }
     }
 
-    /// They are done while others wait at the valve.
+    /// Waits until these messages are processed while others are blocked at the valve.
     async fn are_done(&self, ids: &[String]) {
         self.valve.is_reached().await;
         eventually("everything but the slow one is done", || async {
@@ -129,7 +129,7 @@ impl<Db: TestDatabase> Scene<Db> {
 inbox_guarantees::on_each_server! {
     slow: mysql;
 
-    /// Holds the claims of these messages until it is rolled back.
+    /// Returns a transaction that holds the claims of these messages.
     async fn in_work_elsewhere(sandbox: &Sandbox<Db>, ids: &str) -> sqlx::Transaction<'static, Db> {
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
         for id in ids.split(", ") {
@@ -171,7 +171,7 @@ inbox_guarantees::on_each_server! {
         Ok(())
     }
 
-    /// Like it, but its failure is one of the COMMIT, and not before somebody waits behind it.
+    /// Like `fail_first`, but fails at COMMIT, and only once another message is queued.
     #[inbox_handler(consumer = "billing", on = "Entangled", timeout = "2m")]
     async fn forget_a_savepoint(
         order: OrderPlaced,
@@ -193,7 +193,7 @@ inbox_guarantees::on_each_server! {
         Ok(())
     }
 
-    /// Another handler's message, at which the gathering ends.
+    /// Gathering a batch stops at another handler's message.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_does_not_fit_a_batch_is_done_while_the_batch_runs() {
         let ids = quick_ids(8);
@@ -208,7 +208,7 @@ inbox_guarantees::on_each_server! {
         assert_eq!(sandbox.ledger_total().await, 9);
     }
 
-    /// With it, all that has the same ordering key would wait.
+    /// If that message waited, all messages with its ordering key would wait too.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_ordering_key_whose_first_message_does_not_fit_is_done_in_order_while_the_batch_runs() {
         let ids = quick_ids(12);
@@ -223,7 +223,7 @@ inbox_guarantees::on_each_server! {
         scene.end().await.assert_stored_once("slow").await;
     }
 
-    /// A message of the same handler that cannot be in a batch.
+    /// The message belongs to the same handler, but cannot join a batch.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_without_an_id_becomes_a_dead_letter_while_the_batch_runs() {
         let without = |n| Envelope::new(format!(r#"{{"account":"acc-1","amount":{n}}}"#)).message_type("Slow");
@@ -257,7 +257,7 @@ inbox_guarantees::on_each_server! {
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 
-    /// What a worker found ahead, to be claimed with a COMMIT that failed.
+    /// The worker had already picked its next message, to claim it together with the COMMIT that failed.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_was_found_ahead_of_a_failed_commit_does_not_wait_for_the_next_try() {
         let go = Go(Arc::new(Semaphore::new(0)));
@@ -270,7 +270,7 @@ inbox_guarantees::on_each_server! {
                 .state(go.clone())
         })
         .await;
-        // The other worker has its hands full.
+        // Occupies the other worker.
         scene.broker.publish("orders", slow("slow"));
         scene.valve.is_reached().await;
         let ids = quick_ids(1);
@@ -289,7 +289,7 @@ inbox_guarantees::on_each_server! {
         }
     }
 
-    /// A redelivery of which a start is counted, that of whoever has it in work, needs nobody to step aside.
+    /// The recorded start belongs to the process that holds the claim, so the redelivery need not run exclusively.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_of_what_is_in_work_elsewhere_does_not_wait_to_be_alone() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
@@ -302,7 +302,7 @@ inbox_guarantees::on_each_server! {
                      VALUES ('m-1', 'billing', 0, 1, '')";
         Db::run(&scene.sandbox.pool, start).await;
         scene.broker.publish("orders", order("m-1"));
-        // Each is a claim that met the other one.
+        // Each redelivery means that a claim found the row locked.
         eventually("some redeliveries", || async { scene.record.deliveries("m-1") >= 4 }).await;
         let ids = quick_ids(4);
         for id in &ids {
@@ -318,7 +318,7 @@ inbox_guarantees::on_each_server! {
         assert_eq!(counted, 0);
     }
 
-    /// After a mere reconnection nothing is counted, and nobody is alone.
+    /// A reconnect alone records no start, so nothing runs exclusively.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_without_an_unfinished_start_does_not_wait_to_be_alone() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
@@ -343,7 +343,7 @@ inbox_guarantees::on_each_server! {
         assert_eq!(counted, 0);
     }
 
-    /// What waits for a message that runs alone goes back when the runtime stops, and not when that one is done.
+    /// Messages that wait for an exclusive run are nacked when shutdown begins, not when that run ends.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_shutdown_hands_back_what_waits_for_a_message_that_is_alone() {
         let scene = Scene::<Db>::with([], |builder| {
@@ -371,6 +371,6 @@ inbox_guarantees::on_each_server! {
     }
 }
 
-/// Lets a handler go on.
+/// Releases a handler.
 #[derive(Clone)]
 struct Go(Arc<Semaphore>);

@@ -1,5 +1,4 @@
-//! Messages with the same ordering key are worked on one after another, by one worker at a time, and nobody else waits
-//! for them.
+//! Messages with the same ordering key run in sequence, on one worker at a time, without blocking other keys.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -18,19 +17,19 @@ use inbox_runtime::{
 };
 use sqlx::{MySql, Postgres, Sqlite};
 
-/// What handlers saw of each other.
+/// Records how handlers overlapped.
 #[derive(Clone, Default)]
 struct Witness(Arc<Mutex<Seen>>);
 
 #[derive(Default)]
 struct Seen {
-    /// The key of each handler that runs.
+    /// The key of each running handler.
     running: Vec<String>,
-    /// Keys that were in work twice at once.
+    /// Keys that two handlers ran concurrently.
     overlapping: HashSet<String>,
-    /// The most handlers at once.
+    /// The maximum number of concurrent handlers.
     most: usize,
-    /// For each key, the messages in the order in which they were begun.
+    /// The messages of each key, in the order in which they started.
     begun: HashMap<String, Vec<String>>,
     /// How many runs of a message fail.
     failing: HashMap<String, usize>,
@@ -80,7 +79,7 @@ fn id(key: &str, number: usize) -> String {
     format!("{key}-{number}")
 }
 
-/// Four workers, on SQLite its one.
+/// An inbox with four workers, or one on SQLite.
 struct Shop<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     broker: MemoryBroker,
@@ -119,7 +118,7 @@ impl<Db: TestDatabase> Shop<Db> {
         }
     }
 
-    /// In turn, so that messages with the same key never come behind each other.
+    /// Interleaves the keys, so that messages with the same key are never adjacent.
     fn publish(&self, keys: &[&str], each: usize) {
         for number in 0..each {
             for key in keys {
@@ -139,7 +138,7 @@ impl<Db: TestDatabase> Shop<Db> {
     }
 }
 
-/// How the server is asked for the deadlocks in one database.
+/// Provides a query that counts the deadlocks in one database.
 trait Deadlocks {
     const DEADLOCKS: Option<&str> = None;
 }
@@ -158,7 +157,7 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 on_each_database! {
     slow: mysql, sqlite;
 
-    /// Bills, slowly, and fails where it was told to.
+    /// Bills slowly, and fails as the witness specifies.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -182,7 +181,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn messages_with_one_key_are_never_in_work_at_once_and_keep_their_order() {
         let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder).await;
-        // Behind each other, where all workers would come upon them at once. The one of SQLite can break their order alone.
+        // Adjacent messages share a key, so that all workers compete for it. On SQLite, this tests only the order.
         for key in KEYS {
             shop.publish(&[key], 40);
         }
@@ -208,15 +207,15 @@ on_each_database! {
         shop.publish(&KEYS, 60);
         all_acked(&shop.broker).await;
         shop.every_effect_is_there_once(&KEYS, 60).await;
-        // A handler that ran twice was in a transaction that failed.
+        // A second run would mean that a transaction failed.
         shop.witness.seen(|seen| {
             assert!(seen.begun.values().all(|begun| begun.len() == 60));
         });
-        // Who is the victim while it makes its claim runs no handler.
+        // A deadlock during the claim runs no handler, so it shows only in the counters.
         let total = shop.monitor.total();
         assert_eq!((total.conflicts, total.in_progress_elsewhere), (0, 0), "{total:?}");
         if let Some(deadlocks) = Db::DEADLOCKS {
-            // The server counts with a delay, and with a deadlock of its own it waits a second first.
+            // The server's statistics lag, and it takes a second to detect a deadlock.
             assert_eq!(Db::number(&shop.sandbox.pool, deadlocks).await, 0);
         }
         shop.running.stop().await;
@@ -224,10 +223,10 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_whose_message_failed_goes_on_and_the_message_follows_later() {
-        // Time enough for all others, before its last run.
+        // Long enough for all other messages to finish before the last run.
         let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
         let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder.retry(retry)).await;
-        // Perhaps with its neighbours, which counts nothing, and once alone at least.
+        // The message may fail in a group, which is not counted. It must fail alone at least once.
         let failures = 2.max(*runs(1).end());
         shop.witness
             .seen(|seen| seen.failing.insert(id("a", 1), failures));
@@ -236,7 +235,7 @@ on_each_database! {
         shop.every_effect_is_there_once(&KEYS, 10).await;
         shop.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
-            // No order after a failure: its followers do not wait for the retry.
+            // A failure breaks the order, because later messages do not wait for the retry.
             assert_eq!(seen.begun["a"].last(), Some(&id("a", 1)));
         });
         shop.running.stop().await;
@@ -250,14 +249,14 @@ on_each_database! {
             shop.broker.publish("orders", keyed("slow", number));
         }
         shop.publish(&["b", "c"], 30);
-        // One worker takes turns: a message of each key.
+        // A single worker alternates between the keys.
         let others = if workers::<Db>(4) == 1 { 10 } else { 30 };
         eventually("the others are done", || async {
             shop.sandbox.balance("b").await >= others && shop.sandbox.balance("c").await >= others
         })
         .await;
         let slow = shop.witness.seen(|seen| seen.begun["slow"].len());
-        // Those that share a transaction with a slow one wait for it.
+        // Messages that share a transaction with a slow one wait for it.
         assert!(
             slow < 20 || is_shared(),
             "the others waited for the slow key"

@@ -1,4 +1,4 @@
-//! What producers may write reaches the handler as it was meant, and stays out of the log.
+//! Payloads in the formats that producers use reach the handler intact, and never appear in the log.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn event(id: &str, members: &str) -> Envelope {
     .content_type("application/cloudevents+json")
 }
 
-/// An inbox that parks what fails.
+/// Starts an inbox that parks failed messages.
 async fn start(
     sandbox: &Sandbox<Postgres>,
     broker: &MemoryBroker,

@@ -1,5 +1,5 @@
-//! Messages that wait for the same handler share a transaction, and nothing of the promise changes by that: each has
-//! its effect once, and none pays for what another does.
+//! Queued messages for the same handler share a transaction. Each still takes effect once, and none is blamed for
+//! another's failure.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,15 +13,15 @@ use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
-/// As many messages as come to lie before the worker.
+/// The size of the backlog.
 const MANY: usize = 120;
 
-/// The steps of the path, in the order in which one worker took them.
+/// The fail points that one worker passed, in order.
 #[derive(Clone, Default)]
 struct Steps(Arc<Mutex<Vec<FailPoint>>>);
 
 impl Steps {
-    /// The largest number of handlers that ran before a commit.
+    /// Returns the largest number of handlers that ran before a commit.
     fn most_in_one_transaction(&self) -> usize {
         let mut most = 0;
         let mut now = 0;
@@ -60,7 +60,7 @@ fn id(number: usize) -> String {
     format!("m-{number}")
 }
 
-/// One worker with many messages before it.
+/// One worker with a backlog.
 struct Crowd<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     stage: Stage,
@@ -106,7 +106,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         all_acked(&self.stage.broker).await;
     }
 
-    /// Every message was acked as often as it was delivered, and stored once; only m-60 may be a dead letter.
+    /// Asserts that every delivery was acked and every message stored once. Only m-60 may be a dead letter.
     async fn harmed_nobody(&self, dead: &[&str]) {
         assert!(
             self.steps.most_in_one_transaction() > 1,
@@ -127,7 +127,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         }
     }
 
-    /// m-60 made its neighbours' claims durable with its own: each has its effect or is reported.
+    /// After m-60 committed the claims of its whole group, asserts that each message took effect or is reported.
     async fn lost_nobody(&self) {
         assert!(
             self.steps.most_in_one_transaction() > 1,
@@ -180,7 +180,7 @@ on_each_database! {
     async fn messages_that_wait_share_a_transaction_and_have_their_effect_once() {
         let crowd = crowd(Script::default()).await;
         crowd.harmed_nobody(&[]).await;
-        // Transactions grow only while they are quick, so a busy machine needs more messages.
+        // Transactions grow only while they are fast, so a busy machine needs more messages.
         eventually("a full transaction", || async {
             (0..48).for_each(|_| crowd.stage.publish(&unique("more")));
             all_acked(&crowd.stage.broker).await;
@@ -227,7 +227,7 @@ on_each_database! {
         }
     }
 
-    /// In a transaction from which a message was taken back before.
+    /// An earlier message in the same transaction was rolled back to its savepoint.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_that_rolls_back_for_all_is_found_out_among_savepoints() {
         let script = Script::default()
@@ -239,7 +239,7 @@ on_each_database! {
         crowd.stage.stop().await;
     }
 
-    /// m-60 hangs, and what it holds panics when it is dropped for that.
+    /// m-60 hangs, and holds a value that panics when the timeout drops it.
     #[inbox_handler(consumer = "billing", timeout = "300ms", max_attempts = 2)]
     async fn drops_badly(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
@@ -250,7 +250,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// m-60 fails with an error that panics when it is asked for its text.
+    /// m-60 fails with an error that panics when it is displayed.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
     async fn fails_without_a_text(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), Textless> {
         if id.as_str() == "m-60" {
@@ -276,7 +276,7 @@ on_each_database! {
         crowd.stage.stop().await;
     }
 
-    /// A fault in the path is not counted against the message; its neighbours must not meet it again.
+    /// A panic in the pipeline costs the message no attempt, but must not hit the rest of its group twice.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_makes_the_path_panic_does_that_to_its_neighbours_once() {
         let sandbox = Db::fresh(4).await;
@@ -348,7 +348,7 @@ on_each_database! {
         crowd.stage.stop().await;
     }
 
-    /// Of many claims, its own and one that is not: the others are not committed without them.
+    /// The handler deletes its own claim and one other. The rest of the group must not commit without them.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_that_removes_some_of_the_claims_is_found_out_alone() {
         let removal = "DELETE FROM inbox_processed_messages WHERE message_id IN ('m-60', 'm-61')";
@@ -361,7 +361,7 @@ on_each_database! {
     async fn a_message_that_recovers_is_processed_with_its_failure_forgotten() {
         let crowd = crowd(Script::default().once("m-60", [Step::Fail("not yet")])).await;
         crowd.harmed_nobody(&[]).await;
-        // Once with its neighbours, uncounted; then alone.
+        // Once in its group, which is not counted, and then alone.
         assert!(crowd.stage.script.runs("m-60") >= 2);
         crowd.stage.stop().await;
     }
@@ -369,7 +369,7 @@ on_each_database! {
     mod slow {
         use super::*;
 
-        /// The first failure is found out by running the others alone; those soon after it are taken back alone.
+        /// The first failure reruns the group one by one. Failures soon afterward roll back only to a savepoint.
         #[tokio::test(flavor = "multi_thread")]
         async fn failures_soon_after_another_run_no_neighbour_again() {
             for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
@@ -395,7 +395,7 @@ on_each_database! {
     }
 }
 
-/// So that messages are taken back from the transaction in which m-60 comes.
+/// Makes the transaction that contains m-60 roll back some messages to their savepoints.
 fn some_fail_once() -> Script {
     (50..60)
         .chain([20])
@@ -404,13 +404,13 @@ fn some_fail_once() -> Script {
         })
 }
 
-/// m-60 commits what is everybody's.
+/// m-60 commits the shared transaction.
 fn commits_for_all() -> Script {
     Script::default().always("m-60", [run("COMMIT")])
 }
 
-/// m-60 breaks a constraint that waits for COMMIT, which MariaDB does not have. The claims of what comes next were to travel
-/// with that commit: they must not be made twice, and no other session may wait for them.
+/// m-60 violates a deferred constraint, which MariaDB does not support. The next claims were to be sent with that
+/// commit. They must not be made twice, and must not block another session.
 async fn refused_commit<H: Handler>(handler: H)
 where
     H::Db: TestDatabase + ScriptDatabase,
@@ -430,7 +430,7 @@ where
     crowd.stage.stop().await;
 }
 
-/// What a handler becomes that swallows the answer to its ROLLBACK.
+/// Returns the dead letters expected for a handler that runs ROLLBACK and ignores the result.
 fn rolled_back<Db: TestDatabase>() -> &'static [&'static str] {
     if Db::REFUSES_ROLLBACK {
         &[]
@@ -448,7 +448,7 @@ mod on_sqlite {
     }
 }
 
-/// Whatever would end an XA transaction is refused and changes nothing.
+/// Statements that would end an XA transaction are rejected and have no effect.
 mod on_mysql {
     use super::mysql::crowd;
     use super::*;
@@ -467,7 +467,7 @@ mod on_mysql {
     }
 }
 
-/// An error that aborts the transaction, and a server that goes on with a statement whose client is gone, are PostgreSQL's alone.
+/// Only on PostgreSQL does an error abort the transaction, or a statement commit after its client is gone.
 mod on_postgres {
     use super::postgres::{charge, crowd};
     use super::*;
@@ -495,7 +495,7 @@ mod on_postgres {
         crowd.stage.stop().await;
     }
 
-    /// What was taken back before the COMMIT has no claim in it, and goes on; the others are reported.
+    /// Messages that were rolled back before the COMMIT have no claim, and are retried. The others are reported.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_handler_commits_among_savepoints_is_reported_and_nobody_is_lost() {
         for steps in [
@@ -525,7 +525,7 @@ mod on_postgres {
         refused_commit(super::postgres::charge::handler()).await;
     }
 
-    /// What one handler commits for all cannot be taken back, and may be half of its neighbours' work.
+    /// A handler's COMMIT cannot be undone, and may include only part of the group's work.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_handler_commits_for_all_is_reported_and_nobody_is_lost() {
         for steps in [
@@ -539,7 +539,7 @@ mod on_postgres {
         }
     }
 
-    /// Without dead letters the redeliveries would pass for duplicates, although m-2 and m-3 never ran.
+    /// Without dead letters, the redeliveries would look like duplicates, although m-2 and m-3 never ran.
     #[tokio::test]
     async fn what_a_handler_commits_for_all_during_a_shutdown_is_reported() {
         let steps = [run("COMMIT"), Step::Sleep(Duration::from_secs(5))];
@@ -560,16 +560,16 @@ mod on_postgres {
         assert_eq!(sandbox.dead_letters().await, ["handler_committed"; 3]);
     }
 
-    /// The connection is closed at once, the transaction goes on until the server notices. Not for PostgreSQL 13, where
-    /// we end it before its COMMIT.
+    /// The connection closes immediately, but the transaction continues until the server notices. On PostgreSQL 13, the
+    /// inbox cancels it before its COMMIT instead.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_handler_commits_after_its_time_is_reported_and_nobody_is_lost() {
-        // The server looks after its client every 500 ms: not between the end of the time and the COMMIT.
+        // The server checks the connection every 500 ms. No check falls between the timeout and the COMMIT.
         let steps = [
             Step::Sleep(Duration::from_millis(250)),
             run("SELECT pg_sleep(0.95); COMMIT"),
         ];
-        // Whatever level the database gives to transactions that ask for none.
+        // The database's default isolation level must not matter.
         for level in ["read committed", "repeatable read"] {
             let mut sandbox = Postgres::fresh(4).await;
             sandbox.set("default_transaction_isolation", level).await;
@@ -593,7 +593,7 @@ mod on_postgres {
         crowd.stage.stop().await;
     }
 
-    /// The first so many are refused.
+    /// Makes the first `many` inserts of dead letters fail.
     async fn refuse_dead_letters(sandbox: &Sandbox<sqlx::Postgres>, many: usize) {
         let refuse = format!(
             "CREATE SEQUENCE tries; \

@@ -1,4 +1,4 @@
-//! Every instance sends every tick of a schedule, and one books it.
+//! Every instance emits every tick of a schedule, and only one processes it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -51,7 +51,7 @@ on_each_database! {
         }
         broker.publish("orders", order("m-1"));
 
-        // Eight ticks that are caught up, and two that are still to come.
+        // Eight past ticks to catch up on, and two future ticks.
         let now = second(SystemTime::now());
         let bookings = format!("FROM ledger WHERE amount BETWEEN {} AND {}", now - 7, now + 2);
         let distinct = format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");

@@ -1,4 +1,4 @@
-//! A fault of the connection, the server or the schema costs no attempt (W3 to W5), and what is stuck is told (W20).
+//! Connection, server and schema faults cost no attempt, and stuck messages raise an alert.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -126,7 +126,7 @@ on_each_database! {
         stage.stop().await;
     }
 
-    /// With one attempt, whatever is counted is a dead letter.
+    /// Allows one attempt, so any counted failure becomes a dead letter.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
     pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
         script.play(&id, tx).await?;
@@ -159,7 +159,7 @@ on_each_database! {
     }
 }
 
-/// W4. Short work gets through between the cuts, which proves nothing against the long.
+/// Short messages succeed between the cuts, but that does not prove that the long one is at fault.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     let sandbox = Postgres::fresh(2).await;
@@ -181,7 +181,7 @@ async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     .await;
     stage.publish("long");
     stage.deliver("short").await;
-    // After its fourth loss, the long one is parked.
+    // The long message is parked after it loses its fourth connection.
     eventually("both are booked", || async {
         sandbox.ledger_total().await == 2
     })
@@ -217,7 +217,7 @@ async fn a_start_that_was_counted_without_an_answer_is_no_crash_on_mysql() {
     })
     .await;
     stage.publish("m-1");
-    // The next commit counts the start of its redelivery.
+    // The next commit records the start of the redelivery.
     stage.broker.until_settled(1).await;
     proxy.at_commits(&[AtCommit::CutAfter]);
     all_acked(&stage.broker).await;
@@ -263,7 +263,7 @@ async fn a_database_that_an_administrator_has_frozen_is_not_written_to_on_postgr
     stage.stop().await;
 }
 
-/// W5, counted in messages: each takes 50 ms at least, so a connection of 500 ms has time for about ten.
+/// Measures the lifetime in messages. Each takes at least 50 ms, so about ten fit into 500 ms.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_worker_keeps_no_connection_beyond_its_lifetime_on_postgres() {
     let sandbox = Postgres::fresh(2).await;

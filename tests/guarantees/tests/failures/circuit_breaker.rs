@@ -113,7 +113,7 @@ async fn until_open(monitor: &Monitor) {
     .await;
 }
 
-/// Deploys a mistake with a breaker that never probes, then with one that does, and then the fix.
+/// Deploys a bug with a breaker that never probes, then with one that does, and finally deploys the fix.
 async fn survives<H: Handler<Db = Sqlite>>(mistake: fn() -> H, reason: &str, name: &str) {
     let mut shop = Shop::with_orders(ALL).await;
     let quick = std::mem::replace(&mut shop.probe_interval, HOUR);

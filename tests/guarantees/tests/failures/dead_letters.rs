@@ -1,4 +1,4 @@
-//! What cannot be processed is kept whole, once, with its reason, and never loops.
+//! A message that cannot be processed is dead-lettered once, intact and with its reason, and never loops.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,7 +30,7 @@ struct Note {
     note: String,
 }
 
-/// The text of every failure: longer than is kept, with a NUL, and with characters of four bytes.
+/// Returns a failure text that exceeds the stored length, and contains a NUL and four-byte characters.
 fn long_text() -> String {
     format!("a\0b{}", "😀".repeat(20_000))
 }
@@ -69,7 +69,7 @@ on_each_database! {
         Err(long_text().into())
     }
 
-    /// Gets the payload as it came.
+    /// Stores the raw payload.
     #[inbox_handler(consumer = "archive")]
     async fn store_bytes(message: Note, tx: &mut Tx<Db>, id: MessageId, whole: Envelope) -> Result<(), HandlerError> {
         sqlx::query::<Db>(with_placeholders::<Db>("INSERT INTO bodies (id, body, note) VALUES ($1, $2, $3)"))
@@ -101,7 +101,7 @@ on_each_database! {
         assert_eq!(sandbox.claims("m-1").await, 0);
         sandbox.assert_stored_once("m-2").await;
 
-        // It is nobody's: a handler that is registered later can have the message.
+        // The dead letter has no consumer, so a handler that is registered later can process the message.
         let inbox = build(&sandbox.pool, &broker, &entered)
             .serve(charge::handler())
             .serve(charge_v2::handler());
@@ -170,7 +170,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
-        // What a replay leaves behind; it forgets the counted failures too.
+        // Simulates a replay, which also deletes the counted failures.
         Db::run(
             &sandbox.pool,
             "UPDATE inbox_dead_letters SET replayed_at = first_failed_at, attempts = 1, failure = 'old';
@@ -233,7 +233,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
-        // It had failed often in another process, which counted after the success here.
+        // Simulates another process that recorded many failures after this one succeeded.
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-1', 'billing', 99, 'x')";
         Db::run(&sandbox.pool, sql).await;
         broker.publish("orders", order("m-1"));
@@ -283,7 +283,7 @@ on_each_database! {
             .header("twice", "2")
             .header("grüße\0", "😀");
         broker.publish("orders", envelope);
-        // An empty payload is a payload.
+        // An empty payload is preserved too.
         broker.publish("orders", Envelope::new("").id("m-2").message_type("OrderPlaced"));
         all_acked(&broker).await;
         running.stop().await;
@@ -371,7 +371,7 @@ on_each_database! {
         Err("fails here".into())
     }
 
-    /// Between its rollback and its dead letter, a copy of it can be processed.
+    /// A copy can be processed between the rollback and the insert of the dead letter.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_another_process_processed_while_it_failed_here_is_no_dead_letter() {
         let sandbox = Db::fresh(10).await;
@@ -388,12 +388,12 @@ on_each_database! {
     }
 }
 
-/// What another process does to m-1.
+/// Simulates another process handling m-1.
 const COPY: &str = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing'); \
     INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, 'm-1'); \
     UPDATE accounts SET balance = balance + 100 WHERE id = 'acc-1';";
 
-/// A trigger that does it at the very moment at which the failure of m-1 is counted.
+/// Provides a trigger that runs `COPY` just as the failure of m-1 is counted.
 trait Copying {
     fn with_the_count_of_a_failure() -> String;
 }

@@ -1,5 +1,5 @@
-//! Which error means what: only a handler's own failures count against its message, conflicts are tried again
-//! within bounds, and what is the database's fault loses and counts nothing.
+//! Error classification. Only a handler's own failures cost an attempt, conflicts are retried up to a limit, and
+//! database faults neither lose a message nor cost an attempt.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// A fresh database and a worker on it.
+    /// Creates a database and starts a worker on it.
     pub(super) async fn stage(script: Script) -> (Sandbox<Db>, Stage) {
         let sandbox = Db::fresh(4).await;
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
@@ -62,7 +62,7 @@ on_each_database! {
     async fn a_failing_message_waits_as_its_handler_says_and_holds_nobody_up() {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always("m-1", [Step::Fail("always")]);
-        // The builder's delays would be over much sooner.
+        // The builder's delays are much shorter than the handler's.
         let stage = Stage::start(&sandbox.pool, script, charge_with_delays::handler(), |builder| {
             builder.retry(RetryPolicy::default().first_delay(Duration::from_millis(1)))
         })
@@ -81,7 +81,7 @@ on_each_database! {
         }
         let starts = stage.script.starts("m-1");
         assert_runs(starts.len(), 5, "max_attempts is 5");
-        // Each wait is at least the handler's first delay. There is none before it is alone.
+        // Each wait is at least the handler's first delay. There is no delay until the message runs alone.
         let alone = &starts[starts.len() - 5..];
         for (n, pair) in alone.windows(2).enumerate() {
             let gap = pair[1] - pair[0];
@@ -189,7 +189,7 @@ on_each_database! {
         })
         .await;
         assert_eq!(sandbox.dead_letters().await.len(), 25);
-        // The success lets the others go.
+        // A success closes the circuit breaker.
         stage.deliver("good").await;
         eventually("the parked probes are dead letters", || async { sandbox.dead_letters().await.len() == 28 }).await;
         assert_eq!(sandbox.ledger_total().await, 1);
@@ -197,7 +197,7 @@ on_each_database! {
     }
 }
 
-/// The statement that never ends keeps the proof before COMMIT from its answer, not COMMIT itself.
+/// The endless statement blocks the fence, so the COMMIT is never in doubt.
 async fn abandoned<H: Handler>(handler: H, never_ends: &str)
 where
     H::Db: TestDatabase + ScriptDatabase,
@@ -230,7 +230,7 @@ async fn a_statement_that_its_handler_gave_up_waiting_for_parks_the_message_with
     abandoned(mysql::charge::handler(), "SELECT SLEEP(60)").await;
 }
 
-/// MariaDB has no constraint that waits for COMMIT.
+/// MariaDB has no deferred constraints.
 mod deferred_constraints {
     use super::*;
 
@@ -272,7 +272,7 @@ mod deferred_constraints {
     }
 }
 
-/// Users with rights of their own: SQLite has none.
+/// SQLite has no users or privileges.
 mod privileges {
     use super::*;
     use inbox_guarantees::unique;
@@ -280,7 +280,7 @@ mod privileges {
     use sqlx::{MySql, Pool, Postgres};
 
     trait Users: TestDatabase {
-        /// A pool of a user who has the right to everything, table by table, and that user's name.
+        /// Creates a user with all privileges, granted per table. Returns a pool for that user, and its name.
         fn pool_of_user(
             sandbox: &Sandbox<Self>,
         ) -> impl Future<Output = (Pool<Self>, String)> + Send;
@@ -315,7 +315,7 @@ mod privileges {
         for right in [
             "INSERT ON inbox_processed_messages",
             "SELECT ON inbox_dead_letters",
-            // Needed only behind a counted failure.
+            // Needed only after a counted failure.
             "DELETE ON inbox_attempts",
         ] {
             let sandbox = Db::fresh(4).await;
@@ -328,7 +328,7 @@ mod privileges {
             }
             Db::run(&sandbox.pool, &format!("REVOKE {right} FROM {user}")).await;
             stage.publish("m-1");
-            // What the database does not let us forget is held, not handed back.
+            // If the count of attempts cannot be deleted, the message is retried in memory instead of being nacked.
             eventually("three tries", || async {
                 stage.verdicts("m-1").len() >= 3 || stage.script.runs("m-1") >= 3
             })
@@ -361,7 +361,7 @@ mod privileges {
     }
 }
 
-/// A statement that runs for much longer than the handler may.
+/// A statement that runs much longer than the handler's timeout.
 trait Long {
     const STATEMENT: &'static str;
 }
@@ -371,7 +371,7 @@ impl Long for sqlx::Postgres {
 }
 
 impl Long for sqlx::MySql {
-    // SLEEP would notice by itself that its client is gone.
+    // SLEEP would notice that its client is gone, and stop.
     const STATEMENT: &'static str = "SELECT BENCHMARK(1000000000000, SHA2('a', 256))";
 }
 
@@ -380,7 +380,7 @@ impl Long for sqlx::Sqlite {
          SELECT count(*) FROM n";
 }
 
-/// A message with this conflict in each of its runs.
+/// Tests a message that hits a conflict on every run.
 async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
     sandbox: Sandbox<Db>,
     handler: impl Handler<Db = Db>,
@@ -411,7 +411,7 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
     );
     let starts = stage.script.starts("m-1");
     assert_runs(starts.len(), 5, "max_conflict_runs is 5");
-    // Each wait is at least its step: 10, 20, 40, 80 ms. There is none before it is alone.
+    // The waits are at least 10, 20, 40 and 80 ms. There is no delay until the message runs alone.
     let alone = &starts[starts.len() - 5..];
     for (n, pair) in alone.windows(2).enumerate() {
         assert!(
@@ -440,7 +440,7 @@ mod on_postgres {
         for code in codes {
             script = script
                 .once(code, [run(raise(code))])
-                // As seen through an error type that keeps no source.
+                // The same error, wrapped in a type without a `source()`.
                 .once(&format!("hidden {code}"), [Step::RunHidden(raise(code))]);
         }
         let (sandbox, stage) = stage(script).await;
@@ -450,7 +450,7 @@ mod on_postgres {
         {
             stage.deliver(&id).await;
             assert_eq!(stage.script.runs(&id), 2, "{id}");
-            // Not handed back in between, and no attempt counted.
+            // The message was not nacked, and no attempt was counted.
             assert_eq!(stage.verdicts(&id), [Disposition::Ack], "{id}");
             sandbox.assert_stored_once(&id).await;
         }
@@ -476,7 +476,7 @@ mod on_postgres {
         let (sandbox, stage) = stage(script).await;
         stage.deliver("m-1").await;
         assert_eq!(stage.script.answers("m-1"), ["0"]);
-        // A lock that the handler does not get in its own time is a conflict, not a copy elsewhere.
+        // A lock timeout in the handler is a conflict. It does not mean that another process holds the claim.
         let mut holder = sandbox.pool.begin().await.unwrap();
         sqlx::query("UPDATE accounts SET balance = balance WHERE id = 'acc-2'")
             .execute(&mut *holder)
@@ -556,7 +556,7 @@ mod on_mysql {
         for number in numbers {
             script = script
                 .once(&number.to_string(), [run(signal(number))])
-                // As seen through an error type that keeps no source.
+                // The same error, wrapped in a type without a `source()`.
                 .once(
                     &format!("hidden {number}"),
                     [Step::RunHidden(signal(number))],
@@ -569,7 +569,7 @@ mod on_mysql {
         {
             stage.deliver(&id).await;
             assert_eq!(stage.script.runs(&id), 2, "{id}");
-            // Not handed back in between, and no attempt counted.
+            // The message was not nacked, and no attempt was counted.
             assert_eq!(stage.verdicts(&id), [Disposition::Ack], "{id}");
             sandbox.assert_stored_once(&id).await;
         }
@@ -613,7 +613,7 @@ mod on_mysql {
             .always("m-3", look());
         let (sandbox, stage) = stage(script).await;
         stage.deliver("m-1").await;
-        // A lock that the handler does not get in its own time is a conflict, not a copy elsewhere.
+        // A lock timeout in the handler is a conflict. It does not mean that another process holds the claim.
         let mut holder = sandbox.pool.begin().await.unwrap();
         holder
             .execute("UPDATE accounts SET balance = balance WHERE id = 'acc-2'")
@@ -656,7 +656,7 @@ mod on_mysql {
         stage.stop().await;
     }
 
-    /// When whoever holds the claim rolls back, all who wait for it get a shared lock first, and all but one a deadlock.
+    /// When the claim's holder rolls back, all waiting sessions get a shared lock, and all but one then deadlock.
     #[tokio::test(flavor = "multi_thread")]
     async fn of_copies_that_wait_for_a_claim_that_is_rolled_back_one_is_processed() {
         let sandbox = MySql::fresh(9).await;
@@ -696,7 +696,7 @@ mod on_mysql {
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 
-    /// The lock that a refused claim leaves on the existing one must not outlive the look at it.
+    /// A failed insert locks the existing claim. That lock must be released once the claim has been read.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_duplicate_leaves_no_lock_on_the_claim() {
         let (sandbox, stage) = stage(Script::default()).await;
@@ -720,7 +720,7 @@ mod on_sqlite {
     use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
     use sqlx::{Executor as _, Sqlite};
 
-    /// Whether a message writes past its transaction, in this run of it: what that answers is SQLITE_BUSY.
+    /// Decides whether a given run of a message writes on a second connection, which fails with `SQLITE_BUSY`.
     #[derive(Clone)]
     struct Meets(fn(&str, usize) -> bool);
 
@@ -775,7 +775,7 @@ mod on_sqlite {
         .await;
     }
 
-    /// In the first run, lets somebody read the file for longer than COMMIT waits, and for less than twice that.
+    /// On the first run, starts a reader that holds the file for between one and two COMMIT timeouts.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
     async fn is_read_meanwhile(
         order: OrderPlaced,
@@ -797,7 +797,7 @@ mod on_sqlite {
         Ok(())
     }
 
-    /// Without a write-ahead log, readers keep a writer from its COMMIT.
+    /// Without a write-ahead log, readers block a writer's COMMIT.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_reader_that_keeps_commit_from_the_file_counts_nothing() {
         let sandbox = Sqlite::fresh(1).await;
@@ -827,7 +827,6 @@ mod on_sqlite {
         stage.stop().await;
     }
 
-    /// C12
     #[tokio::test(flavor = "multi_thread")]
     async fn writers_wait_for_each_other_instead_of_failing() {
         let sandbox = Sqlite::fresh(4).await;

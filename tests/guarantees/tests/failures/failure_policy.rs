@@ -1,5 +1,5 @@
-//! Whatever fails, a message is neither lost nor applied twice, nor does it loop or block its neighbours: what was once
-//! found to be otherwise.
+//! Regression tests for the failure policy: a message is never lost or applied twice, never loops, and never blocks
+//! other messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -65,7 +65,7 @@ async fn watched<Db: TestDatabase>(builder: InboxBuilder<Db>) -> (Monitor, Runni
     (inbox.monitor(), Running::start(inbox))
 }
 
-/// What two processes share of a message.
+/// State shared by two processes that handle the same message.
 struct Copies<Db: TestDatabase> {
     runs: Arc<AtomicUsize>,
     go: Arc<tokio::sync::Semaphore>,
@@ -111,7 +111,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// Another message under the id of one that is parked is acked and reported nowhere, where collisions are kept.
+    /// With `dead_letter_collisions`, a different payload with a parked message's id must not be dropped silently.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_collision_with_a_parked_message_is_kept_where_that_is_asked_for() {
         let sandbox = Db::fresh(6).await;
@@ -138,8 +138,8 @@ on_each_database! {
         Ok(())
     }
 
-    /// K16: a message that waited for a consumer which does not take its type any more is a dead letter, and holds its
-    /// id like any other: for copies from the broker, for a replay and for a discard.
+    /// A parked message is dead-lettered if its consumer no longer handles its type. Like any dead letter, it then
+    /// blocks its id, which matters for copies from the broker, replays and discards.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_dead_letter_of_what_waited_in_vain_blocks_its_id() {
         let sandbox = Db::fresh(6).await;
@@ -179,8 +179,8 @@ on_each_database! {
         assert_eq!(Db::texts(&sandbox.pool, COUNTED).await, [""; 0]);
     }
 
-    /// The first run fails while the second, of a copy in another process, waits for its claim. That one goes on when
-    /// the failure is counted, or as good as counted.
+    /// The first run fails while a copy in another process waits for the claim. The copy continues at about the time
+    /// that the failure is counted.
     #[inbox_handler(consumer = "billing", timeout = "50s", max_attempts = 3)]
     async fn fail_before_a_copy(
         order: OrderPlaced,
@@ -203,7 +203,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Whoever processed it did not know of the failure, so whoever counted that forgets it.
+    /// The process that succeeded never saw the failure, so the process that counted it must delete it.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failure_that_is_counted_while_a_copy_is_processed_elsewhere_is_forgotten() {
         let sandbox = Db::fresh(10).await;
@@ -233,7 +233,7 @@ on_each_database! {
         eventually("the first run", || async { copies.runs.load(Ordering::SeqCst) == 1 }).await;
         brokers[1].publish("orders", order("m-1"));
         eventually("the copy is at its claim", || async { claims.load(Ordering::SeqCst) == 2 }).await;
-        // Until it waits there.
+        // Gives the copy time to block on the claim.
         tokio::time::sleep(Duration::from_millis(200)).await;
         copies.go.add_permits(1);
         for broker in &brokers {
@@ -246,8 +246,8 @@ on_each_database! {
         assert_eq!(Db::texts(&sandbox.pool, COUNTED).await, [""; 0], "counted against a message that was processed");
     }
 
-    /// A count that is gone when the claim is won (here: a person discards the dead letter between the counted start
-    /// and the claim) must not make the path panic for ever, nor kill the message.
+    /// An operator discards the dead letter, and with it the count, between the recorded start and the claim. That must
+    /// neither cause endless panics nor dead-letter the message.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_discard_between_the_counted_start_and_the_claim_leaves_a_message_that_is_processed() {
         let sandbox = Db::fresh(6).await;
@@ -284,15 +284,14 @@ on_each_database! {
         stage.stop().await;
     }
 
-    /// Fails until its downstream is there.
+    /// Fails until its dependency is available.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
     async fn relies(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(downstream): State<Arc<AtomicBool>>) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if downstream.load(Ordering::SeqCst) { Ok(()) } else { Err("downstream is away".into()) }
     }
 
-    /// "no more dead letters until one succeeds; the messages are kept and tried again": tried again they must be,
-    /// when the handler is repaired.
+    /// Messages that an open circuit breaker held back must be retried once the handler is fixed.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_waited_for_a_broken_handler_is_tried_when_it_is_repaired() {
         const ALL: usize = 12;
@@ -306,14 +305,14 @@ on_each_database! {
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
-        // It is at least the third try of those that are not dead: the time of several.
+        // Leaves time for the remaining messages to be tried at least three times.
         eventually("two are dead", || async { sandbox.dead_letters().await.len() >= 2 }).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         downstream.store(true, Ordering::SeqCst);
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
         running.stop().await;
         let dead = sandbox.dead_letters().await.len();
-        // Two workers may each make one more.
+        // Each of the two workers may add one more dead letter.
         assert!(dead <= 4, "{dead} of {ALL} are dead letters; {:?}", sandbox.dead_letter_texts().await);
         assert_eq!(sandbox.ledger_total().await, (ALL - dead) as i64);
     }
@@ -329,7 +328,7 @@ on_each_database! {
         }
     }
 
-    /// A delay longer than the database, or the process, can count.
+    /// The delay overflows the time types of the database or the process.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delay_that_nobody_can_count_waits_all_the_same() {
         let waits = async |id: &str, is_parked: bool| {
@@ -356,19 +355,19 @@ on_each_database! {
         tokio::join!(waits("aeon", true), waits("max", true), waits("max", false));
     }
 
-    /// What another database answers, or this one to a message that asks too much of it, each time.
+    /// `bad..` messages always fail with an error from another database.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
     async fn depends(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
         if id.as_str().starts_with("bad") {
-            // Of another pool.
+            // Simulates a timeout of another pool.
             return Err(sqlx::Error::PoolTimedOut.into());
         }
         Ok(())
     }
 
-    /// Another database that is away is the handler's failure: its messages must not fill the prefetch for ever.
+    /// An outage of another database counts as the handler's failure, so its messages cannot fill the prefetch forever.
     #[tokio::test(flavor = "multi_thread")]
     async fn messages_that_need_another_database_block_nobody_while_it_is_away() {
         let sandbox = Db::fresh(6).await;
@@ -411,7 +410,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// A message that a person replays is leased by an instance that ignores its type.
+    /// A replayed message is leased by an instance that ignores its type.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_message_is_not_dropped_by_an_instance_that_ignores_its_type() {
         let sandbox = Db::fresh(6).await;
@@ -424,7 +423,7 @@ on_each_database! {
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
-        // Another service on the same tables, with a source of its own, which ignores such messages on it.
+        // Another service on the same tables, which ignores this type on its own source.
         let inbox = builder().source("shipments", broker.queue("shipments")).serve(ship::handler())
             .ignore(["OrderPlaced"]).build().await.unwrap();
         let running = Running::start(inbox);
@@ -448,7 +447,7 @@ on_each_database! {
         keeps_beside(charge_once::handler()).await;
     }
 
-    /// A statement that asks too much each time is the message's, not the server's, fault.
+    /// A statement that always exceeds a resource limit is the message's fault, not the server's.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_asks_too_much_of_the_database_is_counted() {
         let sandbox = Db::fresh(6).await;
@@ -469,7 +468,7 @@ on_each_database! {
         );
     }
 
-    /// What cannot be parked at once is no further failure of its message.
+    /// A failure to park a message does not count as another attempt.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_cannot_be_parked_at_once_is_not_run_until_it_is_dead() {
         let sandbox = Db::fresh(6).await;
@@ -501,7 +500,6 @@ on_each_database! {
         );
     }
 
-    /// What is down is reported so.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_database_that_is_away_is_not_healthy_because_the_intake_has_no_room() {
         let database = OwnDatabase::<Db>::behind_a_proxy(6).await;
@@ -545,8 +543,8 @@ on_each_database! {
         Ok(())
     }
 
-    /// A replayed message that was processed meanwhile (its copy came) and is leased by an instance whose consumer does not
-    /// take its type is a duplicate, and no dead letter.
+    /// A copy of a replayed message is processed first. The replay is then a duplicate, not a dead letter, even on an
+    /// instance whose consumer does not handle its type.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_was_processed_is_no_dead_letter_where_its_consumer_has_another_handler() {
         let sandbox = Db::fresh(6).await;
@@ -591,7 +589,7 @@ on_each_database! {
     mod slow {
         use super::*;
 
-        /// Dead and claimed: at every instant at most one of them, and in the end everything once.
+        /// A message is never both dead-lettered and claimed, and in the end each message is processed once.
         #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
         async fn dead_and_processed_exclude_each_other_in_chaos() {
             const MANY: usize = 60;
@@ -661,12 +659,12 @@ on_each_database! {
             for number in 0..MANY {
                 sandbox.assert_stored_once(&format!("m-{number}")).await;
             }
-            // The other two may be met for a moment, when a lease ran out while its message was in work: it comes once more,
-            // and is a duplicate, or dead already.
+            // The other two overlaps can occur briefly, if a lease expires while its message is running. The message is
+            // then delivered again, and is a duplicate or already dead-lettered.
             assert_eq!(found.0, 0, "processed and dead at once: {found:?}");
         }
 
-        /// What is due is tried, however much of it there is: not a prefetch of them every poll interval.
+        /// All due messages are retried promptly, not just one prefetch per poll interval.
         #[tokio::test(flavor = "multi_thread")]
         async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
             const MANY: usize = 160;
@@ -675,7 +673,7 @@ on_each_database! {
             let script = (0..MANY).fold(Script::default(), |script, number| {
                 script.once(&format!("m-{number}"), [Step::Fail("not today")])
             });
-            // With one prefetch for each poll they would take 120 s, twice as long as the test waits.
+            // At one prefetch per poll, they would take 120 seconds, which is twice the test's timeout.
             let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
                 builder.prefetch(4).poll_interval(Duration::from_secs(3))
                     .retry(parks_at_once().first_delay(Duration::from_secs(1)).max_delay(Duration::from_secs(1)))
@@ -690,7 +688,7 @@ on_each_database! {
     }
 }
 
-/// A start that was forgotten although the answer was lost.
+/// A recorded start is removed, but the response to that commit is lost.
 mod on_mysql {
     use super::mysql::charge;
     use super::*;
@@ -707,7 +705,7 @@ mod on_mysql {
             .max_connections(4)
             .acquire_timeout(Duration::from_secs(2))
             .connect_lazy_with(options);
-        // Somebody else has it in work.
+        // Another process holds the claim.
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
         elsewhere.execute("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')").await.unwrap();
         let tries = Arc::new(AtomicUsize::new(0));
@@ -747,8 +745,8 @@ mod on_mysql {
     }
 }
 
-/// A message that wants to be alone waits for its claim, and everybody with it. SQLite has one writer: while a claim is
-/// open elsewhere, nobody goes on.
+/// A message that runs exclusively would block all others while it waits for its claim. SQLite is excluded, because
+/// there any open claim blocks all writers.
 trait Elsewhere: TestDatabase {
     fn hold(
         pool: &sqlx::Pool<Self>,
@@ -779,7 +777,7 @@ where
 {
     let sandbox = H::Db::fresh(10).await;
     let elsewhere = H::Db::hold(&sandbox.pool).await;
-    // The start of whoever has it in work.
+    // The start that the claim's holder recorded.
     H::Db::run(&sandbox.pool, "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 1, '')").await;
     let broker = MemoryBroker::new();
     let tries = Arc::new(AtomicUsize::new(0));
@@ -801,7 +799,7 @@ where
         .unwrap();
     let running = Running::start(inbox);
     broker.publish("orders", order("m-1"));
-    // The first delivery waits beside others, the second, a redelivery, alone.
+    // The first delivery runs concurrently with others. The redelivery runs exclusively.
     eventually("a redelivery", || async {
         tries.load(Ordering::SeqCst) == 2
     })
@@ -829,8 +827,8 @@ async fn a_claim_that_is_waited_for_alone_holds_nobody_up_on_mysql() {
     neighbours_go_on(mysql::charge::handler()).await;
 }
 
-/// While a person discards an entry that was replayed, the replay fails for good: the entry is open again, and must
-/// not go with the message.
+/// A replay fails permanently while an operator discards its dead letter. The reopened entry must survive, or the
+/// message would be lost.
 trait Locks: TestDatabase {
     fn reopen(
         pool: &sqlx::Pool<Self>,
@@ -870,7 +868,7 @@ where
     stage.stop().await;
     let letters = letters(&sandbox).await;
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
-    // As after its replay was queued and leased.
+    // Simulates a replay that was queued and leased.
     H::Db::run(
         &sandbox.pool,
         &format!(
@@ -879,7 +877,7 @@ where
         ),
     )
     .await;
-    // What keeps the message after it failed again.
+    // Reopens the dead letter, as the failed replay would.
     let failing = H::Db::reopen(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -892,8 +890,8 @@ where
     );
 }
 
-/// After an outage, a parked message is tried as soon as the database is back, and not when its lease has run out. On SQLite
-/// a handler that has the file open commits wherever that is: no outage takes its work away.
+/// After an outage, a parked message is retried immediately, without waiting for its lease to expire. SQLite is
+/// excluded, because a handler with an open file can still commit.
 async fn sooner_than_the_lease<H: Handler>(handler: H)
 where
     H::Db: Hosted,
@@ -951,15 +949,15 @@ async fn a_parked_message_does_not_wait_for_the_end_of_its_lease_after_an_outage
     sooner_than_the_lease(mysql::charge::handler()).await;
 }
 
-/// What one database refuses, and how.
+/// Database-specific ways to make statements fail.
 trait Refusing: TestDatabase {
-    /// Fails because of what it asks for, whatever else the database does.
+    /// A statement that always exceeds a resource limit.
     const ASKS_TOO_MUCH: &str;
 
-    /// From then on no message can be parked, by an error that asks for another try where the database lets a trigger say so.
+    /// Makes parking fail, with a retryable error if the database lets a trigger raise one.
     const REFUSE_PARKING: &str;
 
-    /// Ends that.
+    /// Undoes `REFUSE_PARKING`.
     const ALLOW_PARKING: &str = "DROP TRIGGER refuse";
 }
 
@@ -988,7 +986,7 @@ impl Refusing for sqlx::Sqlite {
         SELECT RAISE(ABORT, 'not now'); END";
 }
 
-/// In a shared transaction too an open dead letter blocks its id, whether or not anything is counted.
+/// An open dead letter also blocks its id in a shared transaction, even if no attempts are recorded.
 async fn blocked_without_a_count<H: Handler>(handler: H, again: H)
 where
     H::Db: ScriptDatabase + TestDatabase,
@@ -998,7 +996,7 @@ where
     let stage = Stage::start(&sandbox.pool, script, handler, |builder| builder).await;
     stage.deliver("m-1").await;
     stage.stop().await;
-    // As after the purge of what nothing open needs.
+    // Simulates a purge of the attempts.
     H::Db::run(&sandbox.pool, "DELETE FROM inbox_attempts").await;
     let broker = MemoryBroker::new();
     for number in 1..6 {
@@ -1047,8 +1045,8 @@ async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_
     .await;
 }
 
-/// While a person discards an entry, another message under its id is kept beside it: from then on that one must hold
-/// the id.
+/// While an operator discards a dead letter, another message with the same id is dead-lettered. The new entry must then
+/// block the id.
 trait Beside: TestDatabase {
     fn keep_beside(
         pool: &sqlx::Pool<Self>,
@@ -1059,7 +1057,7 @@ trait Beside: TestDatabase {
 macro_rules! beside {
     ($db:ty) => {
         impl Beside for $db {
-            /// As `keep_beside` in the path does it, up to the withdrawal of the claim.
+            /// Dead-letters a second message as the pipeline does, up to withdrawing the claim.
             async fn keep_beside(pool: &sqlx::Pool<Self>) -> sqlx::Transaction<'static, Self> {
                 let mut tx = pool.begin().await.unwrap();
                 for sql in [
@@ -1083,7 +1081,7 @@ beside!(sqlx::Postgres);
 beside!(sqlx::MySql);
 beside!(sqlx::Sqlite);
 
-/// Whatever is counted against a message: where its claim is there, it was processed.
+/// A message with a claim was processed, regardless of its recorded attempts.
 async fn counted_and_processed<H: Handler>(handler: impl Fn() -> H)
 where
     H::Db: TestDatabase + ScriptDatabase,
@@ -1094,7 +1092,7 @@ where
     })
     .await;
     stage.deliver("m-1").await;
-    // As a start that was noted beside the commit of a copy.
+    // Simulates a start that was recorded while a copy committed.
     H::Db::run(
         &sandbox.pool,
         "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \

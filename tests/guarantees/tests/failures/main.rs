@@ -1,6 +1,6 @@
-//! What becomes of a message that fails: retries, parking and dead letters.
+//! Failed messages: retries, parking and dead letters.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]

@@ -1,5 +1,5 @@
-//! A message that failed and waits longer than its broker can, waits in the database: acked, not forgotten, and in nobody's
-//! way (cases C29 and C30, corners K12, K13 and K16).
+//! If a retry delay is too long for the broker, the message is parked in the database and acked. It is retried later,
+//! and blocks no other message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ fn parks_at_once() -> RetryPolicy {
     RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))
 }
 
-/// A broker without delays: what fails is parked at once.
+/// Starts an inbox on a broker without delays, so failed messages are parked immediately.
 async fn start<H>(
     sandbox: &Sandbox<H::Db>,
     broker: &MemoryBroker,
@@ -59,13 +59,13 @@ where
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
         .prefetch(8)
-        // The shortest that is allowed, and shorter than the pause between two polls otherwise is.
+        // The minimum, which is much shorter than the default.
         .poll_interval(Duration::from_millis(10))
         .retry(parks_at_once().first_delay(Duration::from_millis(200)));
     Running::start(configure(builder).build().await.expect("the inbox"))
 }
 
-/// Messages that wait in the database.
+/// Counts the parked messages.
 async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await
 }
@@ -78,7 +78,7 @@ async fn nothing_waits<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
 }
 
 trait Refusing {
-    /// From then on no message goes back to where it waited, until [`Self::ALLOW`].
+    /// Makes releasing a leased message fail, until [`Self::ALLOW`] is run.
     const REFUSE: &str;
     const ALLOW: &str = "DROP TRIGGER refuse";
 }
@@ -143,7 +143,7 @@ on_each_database! {
         running.stop().await;
     }
 
-    /// C29: an hour, at a broker that takes a delivery away after half of one.
+    /// The delay is an hour, and the broker revokes deliveries after 30 minutes.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_long_delay_is_never_an_unsettled_delivery() {
         let sandbox = Db::fresh(5).await;
@@ -169,13 +169,12 @@ on_each_database! {
         assert_eq!(parked(&sandbox).await, 1, "the shutdown takes nothing away");
     }
 
-    /// C30
     #[tokio::test(flavor = "multi_thread")]
     async fn failing_messages_back_off_and_are_in_nobodys_way() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let mut script = Script::default();
-        // More than the prefetch: held in memory, they would keep the good ones out.
+        // More than the prefetch, so they would block the good messages if they stayed in memory.
         for number in 0..12 {
             script = script.always(&format!("bad-{number}"), [Step::Fail("never")]);
         }
@@ -208,7 +207,6 @@ on_each_database! {
         running.stop().await;
     }
 
-    /// K16
     #[tokio::test(flavor = "multi_thread")]
     async fn a_copy_of_a_parked_message_does_not_run_and_is_acked() {
         let sandbox = Db::fresh(5).await;
@@ -234,7 +232,6 @@ on_each_database! {
         running.stop().await;
     }
 
-    /// K16
     #[tokio::test(flavor = "multi_thread")]
     async fn the_other_consumers_of_a_parked_message_finish_and_it_is_acked_once() {
         let sandbox = Db::fresh(5).await;
@@ -269,7 +266,7 @@ on_each_database! {
         running.stop().await;
         assert_eq!(parked(&sandbox).await, 1);
         assert_eq!(sandbox.ledger_total().await, 0);
-        // Another broker: nothing but the row brings the message back. Two processes want it.
+        // With new brokers, the message can only come from its row. Two processes compete for it.
         let [first, second] = [MemoryBroker::new(), MemoryBroker::new()];
         let first = start(&sandbox, &first, &script, charge::handler(), |builder| builder).await;
         let second = start(&sandbox, &second, &script, charge::handler(), |builder| builder).await;
@@ -306,7 +303,7 @@ on_each_database! {
         assert_eq!(left, 0, "a start that ended well is not held against the message");
     }
 
-    /// A message that failed once, and waits for its second try.
+    /// Parks a message that has failed once.
     async fn with_one_that_waits() -> (Sandbox<Db>, Script) {
         let sandbox = Db::fresh(8).await;
         let broker = MemoryBroker::new();
@@ -319,7 +316,7 @@ on_each_database! {
         (sandbox, script)
     }
 
-    /// Nobody waits for the lease of a process that ended well.
+    /// After a graceful shutdown, the next process does not have to wait for a lease to expire.
     async fn is_tried_by_another_process(sandbox: &Sandbox<Db>, script: &Script) {
         let running = start(sandbox, &MemoryBroker::new(), script, charge::handler(), |builder| builder).await;
         nothing_waits(sandbox).await;
@@ -345,7 +342,7 @@ on_each_database! {
         let leased = "SELECT count(*) FROM inbox_messages WHERE status = 'processing'";
         eventually("it is leased", || async { Db::number(&sandbox.pool, leased).await == 1 }).await;
         let stopping = tokio::spawn(running.stop());
-        // So that the stop comes first, and then a refusal. Neither is anywhere to be seen.
+        // Sleeps so that the shutdown starts first, and then a release fails. Neither event can be observed.
         tokio::time::sleep(Duration::from_millis(300)).await;
         goes_on.store(true, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -354,7 +351,7 @@ on_each_database! {
         is_tried_by_another_process(&sandbox, &script).await;
     }
 
-    /// C42: a row that somebody changed by hand.
+    /// Simulates a row that was edited by hand.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_row_that_cannot_be_read_becomes_a_dead_letter_and_stops_nobody() {
         let sandbox = Db::fresh(5).await;

@@ -1,4 +1,4 @@
-//! A partner that is slow or away: other consumers go on, messages outlast it, and the instance stays ready.
+//! While a dependency is slow or unavailable, other consumers continue, messages are kept, and the inbox stays ready.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -198,7 +198,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
     })
     .await;
     tokio::join!(running.stop(), async {
-        // So that the one that succeeds is the last.
+        // Ensures that the successful consumer finishes last.
         tokio::time::sleep(Duration::from_millis(200)).await;
         partner.answers.store(true, SeqCst);
     });

@@ -1,4 +1,4 @@
-//! A setting under which an ack proves less is logged once at start-up.
+//! A setting that weakens the durability of acked messages is logged once at startup.
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, order};

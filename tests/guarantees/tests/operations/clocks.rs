@@ -1,4 +1,4 @@
-//! Clocks that jump, and times that were written by hand.
+//! Clock jumps, and timestamps that were written by hand.
 
 use std::future::ready;
 use std::time::Duration;
@@ -95,12 +95,12 @@ async fn remember<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str, time: &str)
     Db::run(&sandbox.pool, &insert).await;
 }
 
-/// How many of the two rows of [`remember`] are left.
+/// Counts the remaining rows of the two that [`remember`] wrote.
 async fn remembered<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str) -> i64 {
     sandbox.claims(id).await + sandbox.attempts(id).await
 }
 
-/// Waits for a run of the purge from its beginning to its end: the second row is removed by the run after it.
+/// Waits for a complete purge run. The first row may be removed by a run that had already started.
 async fn a_whole_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     for _ in 0..2 {
         remember(sandbox, "ancient", &Db::in_seconds(-3 * JUMP)).await;
@@ -211,7 +211,7 @@ async fn the_time_zone_of_a_session_does_not_move_the_retention_on_postgres_and_
     purge_in_zone::<MySql>("SET time_zone = '+12:00'").await;
 }
 
-/// The time in so many seconds, in the forms that SQLite's functions write and read.
+/// Returns the time `seconds` from now, in each format that SQLite's date functions accept.
 fn forms(seconds: i64) -> [String; 4] {
     let time = format!("'now', '{seconds:+} seconds'");
     [

@@ -1,5 +1,4 @@
-//! What a person can do with dead letters: look at them, replay them and discard them, also from several places at
-//! once. Nothing is replayed twice, and nothing is lost on the way.
+//! Listing, replaying and discarding dead letters, also concurrently. No message is replayed twice or lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -25,7 +24,7 @@ use inbox_runtime::{
 };
 use sqlx::Database as _;
 
-/// Keeps dead letters as the runtime does.
+/// Stores dead letters as the runtime does.
 struct Keeper<'a, Db: TestDatabase> {
     sandbox: &'a Sandbox<Db>,
     session_config: SessionConfig<Db>,
@@ -39,7 +38,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
         }
     }
 
-    /// Keeps a message and answers the number of its entry.
+    /// Stores a dead letter and returns its entry's id.
     async fn keep_as(&self, letter: &DeadLetter<'_>, existing: ExistingEntry) -> i64 {
         let mut conn = self.sandbox.pool.acquire().await.unwrap();
         store_dead_letter(&mut *conn, &self.session_config, letter, existing)
@@ -67,7 +66,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
         Db::number(&self.sandbox.pool, &sql).await
     }
 
-    /// Keeps an order of the consumer billing, which has failed twice.
+    /// Stores a dead letter for the consumer "billing", with two failed attempts.
     async fn keep(&self, reason: DeadLetterReason, envelope: &Envelope) -> i64 {
         let text = FailureText::new("it failed");
         let mut letter = DeadLetter::new("orders", envelope, reason, &text);
@@ -92,7 +91,7 @@ async fn opened<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
         .dead_letters()
 }
 
-/// `consumer|id|source|status` of what waits, by their numbers.
+/// Returns `consumer|id|source|status` for each queued message, in order.
 async fn waiting<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
     let sql = "SELECT consumer_name || '|' || message_id || '|' || source || '|' || status FROM inbox_messages ORDER BY id";
     Db::texts(&sandbox.pool, sql).await
@@ -184,12 +183,12 @@ on_each_database! {
         assert_eq!(one[0].payload_bytes, order("m-60").payload.len() as u64);
         assert!(of(new().message_ids(["m-\0"])).await.is_empty());
 
-        // Exactly one page is the last page.
+        // A page that ends exactly at the last entry has no next page.
         let exactly = new().limit(u32::try_from(every(4)).unwrap()).reason(DeadLetterReason::Rejected);
         assert_eq!(dead_letters.list(&exactly).await.unwrap().next, None);
         assert_eq!(dead_letters.list(&new().limit(0)).await.unwrap().entries.len(), 1);
 
-        // What was on a page and is gone does not move the rest.
+        // Removing entries from one page does not shift the next.
         let first = dead_letters.list(&new()).await.unwrap();
         assert_eq!(dead_letters.replay(newest_first[0], "ada").await.unwrap(), ReplayOutcome::Queued);
         dead_letters.discard(first.next.unwrap(), "ada").await.unwrap();
@@ -243,7 +242,7 @@ on_each_database! {
         assert_eq!(page.entries.len(), 2);
         let number = |id: &str| page.entries.iter().find(|e| e.message_id.as_deref() == Some(id)).unwrap().id;
 
-        // The database's clock and nothing else: it can be set.
+        // Times come only from the database, so the test can set them.
         let (first, last) = match Db::NAME {
             "PostgreSQL" => ("2024-02-29 12:34:56.789012+00", "1969-12-31 23:59:59.5+00"),
             "MySQL" => ("2024-02-29 12:34:56.789012", "1969-12-31 23:59:59.5"),
@@ -276,7 +275,7 @@ on_each_database! {
         let shown = dead_letters.get(number("m-2")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), undecodable);
 
-        // Stored headers that something else has changed do not keep the payload from being seen.
+        // The payload is readable even if the stored headers are corrupt.
         Db::run(&sandbox.pool, "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'").await;
         let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.payload, published.payload);
@@ -466,12 +465,12 @@ on_each_database! {
             assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
             assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
 
-            // Its run makes a claim of its own, which is no longer in question.
+            // The replay makes a new claim, which is trusted.
             Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
             process(&sandbox, message).await;
             assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
         }
-        // A refusal withdraws nothing.
+        // A rejected replay does not withdraw the claim.
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-3")).await;
         process(&sandbox, "m-3").await;
         Db::run(
@@ -522,7 +521,7 @@ on_each_database! {
         assert_eq!(dead_letters.replay(second, "ada").await.unwrap(), ReplayOutcome::Queued);
         assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await, [b"second"]);
 
-        // What stands beside a claim holds nothing back.
+        // A collision entry does not block the replay.
         let third = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("third").id("m-2")).await;
         keeper.keep(DeadLetterReason::Collision, &Envelope::new("fourth").id("m-2")).await;
         assert_eq!(dead_letters.replay(third, "ada").await.unwrap(), ReplayOutcome::Queued);
@@ -583,7 +582,7 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.ledger_rows("m-2").await, 0, "its dead letter is open");
 
-        // Counted failures after a replay belong to what became of that.
+        // Failures counted after a replay belong to the replayed message, so a discard keeps them.
         assert_eq!(dead_letters.replay(other, "ada").await.unwrap(), ReplayOutcome::Queued);
         Db::run(
             &sandbox.pool,
@@ -681,7 +680,6 @@ on_each_database! {
         if handler.is_repaired.load(Ordering::SeqCst) { Ok(()) } else { Err("broken".into()) }
     }
 
-    /// C06, K12
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_message_is_processed_once_when_its_handler_is_repaired() {
         let sandbox = Db::fresh(10).await;
@@ -697,7 +695,7 @@ on_each_database! {
         all_acked(&broker).await;
         let id = dead_letters.list(&open).await.unwrap().entries[0].id;
 
-        // Too early: it has all its attempts again, and is open again after them.
+        // The handler is still broken, so the message uses a full set of attempts and its entry is reopened.
         let before = handler.runs.load(Ordering::SeqCst);
         assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
         eventually("it failed again", is_open).await;
@@ -717,7 +715,7 @@ on_each_database! {
         let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(!entry.is_open());
         assert_eq!((entry.replays, entry.replayed_by.as_deref()), (2, Some("grace")));
-        // Another copy is known too.
+        // Another copy is a duplicate.
         broker.publish("orders", order("m-9"));
         all_acked(&broker).await;
         running.stop().await;
@@ -727,7 +725,6 @@ on_each_database! {
         assert_eq!(waiting(&sandbox).await, [""; 0]);
     }
 
-    /// C16
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_of_an_unknown_type_is_processed_when_it_is_replayed_to_a_new_handler() {
         let sandbox = Db::fresh(10).await;
@@ -742,7 +739,7 @@ on_each_database! {
         let entry = &page.entries[0];
         assert_eq!((entry.reason.as_str(), entry.message_type.as_deref()), ("unknown_type", Some("OrderPlaced.v2")));
         assert!(entry.failure.contains("OrderPlaced.v2"), "{}", entry.failure);
-        // Nobody takes it yet: its entry is open again.
+        // There is no handler yet, so the entry is reopened.
         assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
         nothing_waits(&sandbox).await;
         assert_eq!(ids(&dead_letters.list(&Filter::new()).await.unwrap()), [entry.id]);
@@ -797,7 +794,7 @@ on_each_database! {
                     } else if dead_letters.replay(*id, by).await.unwrap() == ReplayOutcome::Queued {
                         queued += 1;
                     }
-                    // The broker has copies of its own.
+                    // The broker also delivers copies.
                     if number % 3 == 1 {
                         broker.publish("orders", order(&format!("m-{number}")));
                     }
@@ -816,7 +813,7 @@ on_each_database! {
         }
         assert_eq!(sandbox.balance("acc-1").await, 2_000);
         let dead_letters = opened(&sandbox).await;
-        // What a copy processed before its replay stays open, and is a duplicate.
+        // If a copy was processed first, the entry stays open and its replay is a duplicate.
         for entry in dead_letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
         }

@@ -1,4 +1,4 @@
-//! The testing kit tells the truth: it passes handlers that are right, and finds those that are wrong.
+//! The test kit passes correct handlers and catches incorrect ones.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -16,7 +16,7 @@ use inbox_runtime::{
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What happens outside of the transaction.
+/// Effects outside the transaction.
 type Calls = Arc<Mutex<Vec<String>>>;
 
 async fn panic_of(test: impl Future) -> String {
@@ -171,7 +171,7 @@ on_each_database! {
     }
 }
 
-// What follows is the same on every database.
+// The remaining tests do not depend on the database.
 
 #[inbox_handler(consumer = "mail")]
 async fn mails(

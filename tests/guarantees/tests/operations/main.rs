@@ -1,6 +1,6 @@
-//! What an operator deals with: the checks at start-up, tables, retention, dead letters and stored messages.
+//! Operations: startup checks, tables, retention, dead letters and stored messages.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]

@@ -1,4 +1,4 @@
-//! What is remembered, for how long, and how it is forgotten.
+//! Retention periods and the purge.
 
 use std::time::Duration;
 
@@ -18,28 +18,28 @@ use sqlx::{MySql, Pool, Postgres, Sqlite};
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Runs every second, with hardly a pause.
+/// Purges every second, with minimal pauses.
 const EAGER: fn() -> PurgePolicy = || {
     PurgePolicy::default()
         .interval(Duration::from_secs(1))
         .pause(Duration::from_millis(5))
 };
 
-/// What differs between databases when rows are made old, and deletes watched.
+/// Database-specific SQL for aging rows and observing deletes.
 trait Aging: TestDatabase {
-    /// How many expired rows a purge has to cope with. With SQLite's longer pauses a tenth takes as long.
+    /// The number of expired rows to purge. SQLite needs longer pauses, so it gets a tenth as many.
     const MANY: usize;
 
-    /// The pause between batches while messages go on. Who waits for SQLite asks again and again, and needs time to.
+    /// The pause between batches. SQLite writers poll for the lock, so they need a longer pause to get it.
     const PAUSE: Duration;
 
-    /// How long a claim may wait for a purge. In SQLite it waits for every commit, and for the disk.
+    /// How long a claim may wait for a purge. On SQLite, it waits for every commit and for the disk.
     const CLAIM_TIMEOUT: Duration = Duration::from_millis(250);
 
-    /// What has to stand before a query that makes many rows.
+    /// A prefix that a query needs to generate many rows.
     const BEFORE: &str = "";
 
-    /// The time so many seconds ago, as SQL.
+    /// Returns SQL for the time `seconds` ago.
     fn ago(seconds: &str) -> String;
 
     /// Logs deletes of claims in `purge_log (tx, removed)`.
@@ -48,13 +48,13 @@ trait Aging: TestDatabase {
     /// Makes deletes of claims fail with this text.
     fn refuse(text: &str) -> String;
 
-    /// Ends [`refuse`](Self::refuse).
+    /// Undoes [`refuse`](Self::refuse).
     const ALLOW: &str;
 
     /// Makes the removal of ten claims take seconds.
     const DAWDLE: &str;
 
-    /// Whether a batch that [dawdles](Self::DAWDLE) is in work.
+    /// Returns `true` if a [slowed](Self::DAWDLE) batch is running.
     fn is_purging(pool: &Pool<Self>) -> impl Future<Output = bool> + Send;
 }
 
@@ -66,7 +66,7 @@ impl Aging for Postgres {
         format!("now() - ({seconds}) * interval '1 second'")
     }
 
-    // Once for each statement, also for one that removes nothing.
+    // Fires once per statement, even if it removes nothing.
     const WATCH: &str = "
         CREATE TABLE purge_log (id bigint GENERATED ALWAYS AS IDENTITY, tx text, removed bigint);
         CREATE FUNCTION watch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -105,7 +105,7 @@ impl Aging for MySql {
         format!("UTC_TIMESTAMP(6) - INTERVAL ({seconds}) SECOND")
     }
 
-    // Row by row; the time is the statement's.
+    // Fires for each row. The statement's timestamp identifies the transaction.
     const WATCH: &str = "
         CREATE TABLE purge_log (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, tx VARCHAR(40), removed BIGINT);
         CREATE TRIGGER watch AFTER DELETE ON inbox_processed_messages FOR EACH ROW
@@ -128,7 +128,7 @@ impl Aging for MySql {
     }
 }
 
-/// How many sessions remove claims, or wait to: the server tells what their trigger does.
+/// Counts the sessions that are deleting claims or waiting to. The process list shows the trigger's statement.
 const PURGING_ON_MYSQL: &str = "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
     WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE %')";
 
@@ -141,7 +141,7 @@ impl Aging for Sqlite {
         format!("strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-' || ({seconds}) || ' seconds')")
     }
 
-    // Row by row; the time is the statement's, and between two transactions of a purge is a pause.
+    // Fires for each row. The purge pauses between transactions, so the timestamp identifies the transaction.
     const WATCH: &str = "
         CREATE TABLE purge_log (id INTEGER PRIMARY KEY, tx TEXT, removed INTEGER);
         CREATE TRIGGER watch AFTER DELETE ON inbox_processed_messages BEGIN
@@ -162,14 +162,14 @@ impl Aging for Sqlite {
         END;";
 
     async fn is_purging(pool: &Pool<Self>) -> bool {
-        // Nobody else holds the lock for so long.
+        // Only the purge holds the lock for this long.
         let mut conn = pool.acquire().await.expect("a connection");
         let begun = sqlx::raw_sql("PRAGMA busy_timeout = 300; BEGIN IMMEDIATE; ROLLBACK");
         begun.execute(&mut *conn).await.is_err()
     }
 }
 
-/// Makes claims of `billing` on `{prefix}-1`, `{prefix}-2`, .. whose age in seconds is an expression of `n`.
+/// Inserts claims of `billing` for `{prefix}-1`, `{prefix}-2`, .. `age` is an SQL expression of `n`, in seconds.
 async fn claims<Db: Aging>(pool: &Pool<Db>, prefix: &str, count: usize, age: &str) {
     let sql = format!(
         "{} INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at)
@@ -181,7 +181,7 @@ async fn claims<Db: Aging>(pool: &Pool<Db>, prefix: &str, count: usize, age: &st
     Db::run(pool, &sql).await;
 }
 
-/// Makes the claim of a message older.
+/// Sets the age of a message's claim.
 async fn age<Db: Aging>(pool: &Pool<Db>, id: &str, age: Duration) {
     let sql = format!(
         "UPDATE inbox_processed_messages SET received_at = {} WHERE message_id = '{id}'",
@@ -190,7 +190,7 @@ async fn age<Db: Aging>(pool: &Pool<Db>, id: &str, age: Duration) {
     Db::run(pool, &sql).await;
 }
 
-/// A dead letter of this consumer ('': of none) and message.
+/// Inserts a dead letter. An empty `consumer` means that it has none.
 async fn dead_letter<Db: Aging>(pool: &Pool<Db>, consumer: &str, id: &str) {
     let key: String = format!("{consumer}/{id}")
         .bytes()
@@ -212,9 +212,9 @@ async fn dead_letter<Db: Aging>(pool: &Pool<Db>, consumer: &str, id: &str) {
     .await;
 }
 
-/// A message of this consumer ('': of whoever takes it) that waits in the database, or is done there.
+/// Inserts a stored message. An empty `consumer` means that any consumer can take it.
 async fn stored<Db: Aging>(pool: &Pool<Db>, consumer: &str, id: &str, status: &str) {
-    // Not due while the test runs: nobody takes it.
+    // The row is not due during the test, so no worker leases it.
     Db::run(
         pool,
         &format!(
@@ -225,7 +225,7 @@ async fn stored<Db: Aging>(pool: &Pool<Db>, consumer: &str, id: &str, status: &s
     .await;
 }
 
-/// A counted failure of this age.
+/// Inserts a counted failure of this age.
 async fn attempt<Db: Aging>(pool: &Pool<Db>, id: &str, age: Duration) {
     Db::run(
         pool,
@@ -238,7 +238,7 @@ async fn attempt<Db: Aging>(pool: &Pool<Db>, id: &str, age: Duration) {
     .await;
 }
 
-/// How many claims each transaction removed.
+/// Returns how many claims each transaction removed.
 async fn removals<Db: TestDatabase>(pool: &Pool<Db>) -> Vec<String> {
     let sql = "SELECT sum(removed) || '' FROM purge_log GROUP BY tx ORDER BY min(id)";
     Db::texts(pool, sql).await
@@ -249,7 +249,7 @@ async fn ids<Db: TestDatabase>(pool: &Pool<Db>, table: &str) -> Vec<String> {
     Db::texts(pool, &sql).await
 }
 
-/// Finds the one problem that contains all of `words`.
+/// Asserts that exactly one problem contains all of `words`.
 fn assert_reported(refused: &BuildError, words: &[&str]) {
     let found = refused
         .problems()
@@ -279,7 +279,7 @@ on_each_database! {
             let mut builder = Inbox::builder(sandbox.pool.clone())
                 .source("orders", source)
                 .serve(charge::handler())
-                // Whoever removes them, they would be gone too early.
+                // The retention is too short even if something else does the purging.
                 .retention(Retention::from(Duration::from_secs(5 * 60)).purge(None));
             if let Some(window) = declared {
                 builder = builder.redelivery_window("orders", window);
@@ -314,7 +314,7 @@ on_each_database! {
         for words in [["1000000 days", "retention("], ["`oders`", "redelivery_window"], ["rows(0)", "purge"], ["pause(", "purge"], ["interval(", "purge"]] {
             assert_reported(&refused, &words);
         }
-        // The longest and the shortest that can be meant are numbers like any other to the database.
+        // The database must handle both the shortest and the longest valid retention.
         for retention in [Duration::from_secs(60), 36_525 * DAY] {
             claims(&sandbox.pool, &unique("old"), 1, "3000000").await;
             let running = Running::start(builder().retention(Retention::from(retention).purge(EAGER())).build().await.unwrap());
@@ -345,7 +345,7 @@ on_each_database! {
         running.stop().await;
         assert_eq!(record.acks().len(), 2);
 
-        // Downtime: nothing of this is the worse for it.
+        // Simulates downtime, which does not affect the retention.
         age(&sandbox.pool, "m-1", 3 * HOUR).await;
         age(&sandbox.pool, "m-2", 25 * HOUR).await;
         let running = Running::start(inbox().source("orders", broker.queue("orders")).build().await.unwrap());
@@ -357,7 +357,7 @@ on_each_database! {
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
-        // As documented: what came again after the retention is new.
+        // As documented, a redelivery after the retention period is a new message.
         assert_eq!(sandbox.ledger_rows("m-2").await, 2);
         Db::assert_clean(&sandbox.pool).await;
     }
@@ -366,7 +366,7 @@ on_each_database! {
     async fn claims_that_something_open_needs_are_kept_and_do_not_stop_the_purge() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
-        // The oldest of all, of one and the same time, and more than three batches of them.
+        // These are the oldest claims. They share one timestamp and fill more than three batches.
         claims(pool, "needed", 35, "5000000").await;
         for n in 1..=35 {
             let id = format!("needed-{n}");
@@ -379,7 +379,7 @@ on_each_database! {
             }
         }
         let mut needed = ids(pool, "inbox_processed_messages").await;
-        // Among them and behind them, what nothing needs.
+        // Unneeded claims with the same timestamp, and with later ones.
         claims(pool, "beside", 25, "5000000").await;
         claims(pool, "behind", 25, "4000000 - n").await;
         claims(pool, "closed", 3, "4500000").await;
@@ -405,7 +405,7 @@ on_each_database! {
         assert_eq!(ids(pool, "inbox_dead_letters").await, letters);
         assert_eq!(ids(pool, "inbox_messages").await, waiting);
 
-        // Nothing of it is in work, or comes again.
+        // Closes all but two of the entries that needed a claim.
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id <> 'needed-1'").await;
         Db::run(pool, "DELETE FROM inbox_messages WHERE message_id <> 'needed-16'").await;
         needed.retain(|id| ["needed-1", "needed-16"].contains(&id.as_str()));
@@ -448,7 +448,7 @@ on_each_database! {
         let sandbox = Db::fresh(6).await;
         Db::run(&sandbox.pool, Db::WATCH).await;
         claims(&sandbox.pool, "old", 10, "3000000").await;
-        // The same beside it, with a purge: when that one has run twice, this one would have.
+        // A second database with a purge serves as a clock: once it has purged twice, this one would have too.
         let clock = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let builder = |sandbox: &Sandbox<Db>, queue: &str| {
@@ -479,7 +479,7 @@ on_each_database! {
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
-            // Longer than a stop may take.
+            // The pause is longer than the test waits for a shutdown.
             .retention(Retention::default().purge(PurgePolicy::default().rows(1).pause(Duration::from_secs(600)).interval(Duration::from_secs(1))))
             .build()
             .await
@@ -531,9 +531,9 @@ on_each_database! {
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", source)
                 .serve(charge::handler())
-                // A message whose claim waits longer is handed back.
+                // A message whose claim waits longer is nacked.
                 .claim_timeout(Db::CLAIM_TIMEOUT)
-                // One run, soon after the start.
+                // One run, soon after startup.
                 .retention(Retention::default().purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10))))
                 .build()
                 .await
@@ -549,7 +549,7 @@ on_each_database! {
             .await;
             all_acked(&broker).await;
             let mut expected = vec!["1000"; Db::MANY / 1000];
-            // The first short one is the last.
+            // The first partial batch ends the run.
             expected.push("500");
             assert_eq!(removals(&sandbox.pool).await, expected);
             running.stop().await;
@@ -586,8 +586,8 @@ on_each_database! {
                     line.contains("the purge failed") && number.is_some_and(|number| number >= tries)
                 })
             };
-            // From one try to the next a second or two pass, then two to four. The third may find the database busy, and a later
-            // one fails.
+            // The delays are one to two seconds, then two to four. If the third try finds the database busy, a later
+            // one fails instead.
             eventually("three tries of the purge", || {
                 published += 1;
                 broker.publish("orders", order(&format!("m-{published}")));
@@ -636,7 +636,7 @@ on_each_database! {
             }
         }
 
-        /// A batch that is in work when the grace is over is taken back, and its connection is closed.
+        /// A batch that is still running at the shutdown timeout is rolled back, and its connection is closed.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_batch_that_is_cut_off_is_taken_back() {
             let sandbox = Db::fresh(6).await;
@@ -663,13 +663,13 @@ on_each_database! {
     }
 }
 
-/// K27: whoever is at it holds a lock of its transaction, and nobody else deletes meanwhile.
+/// The purging session holds a transaction-level lock, which keeps other sessions from deleting.
 #[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_at_a_time_purges() {
     let sandbox = Postgres::fresh(6).await;
     let pool = &sandbox.pool;
-    // Each batch takes a while, and says when another one is at it too.
+    // Each batch is slow, and records whether another batch runs concurrently.
     Postgres::run(
         pool,
         "CREATE TABLE batches (alone boolean, session_locks bigint);
@@ -715,13 +715,13 @@ async fn one_session_at_a_time_purges() {
     }
 }
 
-/// K27, as above. On SQLite whoever writes is alone anyway.
+/// SQLite needs no such test, because it has only one writer.
 #[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_at_a_time_purges_on_mysql() {
     let sandbox = MySql::fresh(6).await;
     let pool = &sandbox.pool;
-    // A batch takes a second, in which the other processes want to run theirs.
+    // A batch takes a second, during which the other processes try to purge.
     let dawdle = "CREATE TRIGGER dawdle AFTER DELETE ON inbox_processed_messages FOR EACH ROW DO SLEEP(0.02)";
     MySql::run(pool, dawdle).await;
     claims(pool, "old", 250, "3000000 - n").await;
@@ -751,20 +751,20 @@ async fn one_session_at_a_time_purges_on_mysql() {
 mod slow {
     use super::*;
 
-    /// C36: the index on the time, whatever the planner knows, also in a plan for any parameters.
+    /// The purge uses the timestamp index regardless of statistics, and also in a generic plan.
     #[cfg(feature = "servers")]
     #[tokio::test]
     async fn expired_rows_are_found_by_the_index_on_their_time() {
         let (log, _guard) = EventLog::of_thread();
         let mut sandbox = Postgres::fresh(6).await;
-        // Nearly everything is expired: a sequential scan would find its first rows at once.
+        // Nearly all rows have expired, which makes a sequential scan look cheap.
         claims(&sandbox.pool, "old", 30_000, "3000000 - n").await;
         claims(&sandbox.pool, "young", 100, "n").await;
         dead_letter(&sandbox.pool, "billing", "old-1").await;
         stored(&sandbox.pool, "billing", "old-2", "pending").await;
         attempt(&sandbox.pool, "old-3", 20 * DAY).await;
         Postgres::run(&sandbox.pool, "ANALYZE").await;
-        // The server tells the plan of each statement as a warning.
+        // The server reports each statement's plan as a warning.
         for (setting, value) in [
             ("session_preload_libraries", "auto_explain"),
             ("auto_explain.log_min_duration", "0"),
@@ -828,15 +828,15 @@ mod slow {
         assert_eq!(left.len(), 102);
     }
 
-    /// The same on MariaDB, which tells no plan of another session, but counts what was read by which index. For SQLite the plan is
-    /// looked at beside its statements, in the core.
+    /// MariaDB cannot show another session's plan, but it counts the rows read through each index. A unit test in
+    /// `inbox-runtime` checks SQLite's plan.
     #[cfg(feature = "servers")]
     #[tokio::test(flavor = "multi_thread")]
     async fn expired_rows_are_found_by_the_index_on_their_time_on_mysql() {
         let sandbox = MySql::fresh(6).await;
         let pool = &sandbox.pool;
         claims(pool, "old", 30_000, "3000000 - n").await;
-        // With few other rows a look at all of them is the better way.
+        // With only a few unexpired rows, a table scan would be the better plan.
         claims(pool, "young", 30_000, "n").await;
         MySql::run(
             pool,
@@ -853,7 +853,7 @@ mod slow {
             .await
             .unwrap();
         let running = Running::start(inbox);
-        // Not by a look at all of them, which would be counted too.
+        // Checks a single row, because a table scan here would distort the statistics.
         eventually("everything expired is purged", || async {
             sandbox.claims("old-30000").await == 0
         })
@@ -876,7 +876,7 @@ mod slow {
             read("INDEX_STATISTICS") + " AND INDEX_NAME = 'inbox_processed_messages_received_at'";
         let by_time = MySql::number(pool, &by_time).await;
         assert!(by_time >= 30_000, "{by_time} rows were found by their time");
-        // Each is looked at, and then removed by its key. Whole batches of the table would be thirty times as many.
+        // Each row is read once, and then deleted by key. A scan per batch would read thirty times as many.
         let all = MySql::number(pool, &read("TABLE_STATISTICS")).await;
         assert!(all < 100_000, "{all} rows were read to remove 30000");
     }

@@ -1,4 +1,4 @@
-//! Everything that is wrong is reported before the first message, all of it at once.
+//! All configuration problems are reported together, before the first message.
 
 use std::marker::PhantomData;
 use std::num::NonZeroUsize;
@@ -27,7 +27,7 @@ use sqlx::migrate::{Migration, MigrationType, Migrator};
 #[derive(Clone)]
 struct Absent;
 
-/// Written by hand: the attribute refuses this key already.
+/// Implemented by hand, because the attribute rejects this key at compile time.
 struct ByDeliveryCount<Db>(PhantomData<fn() -> Db>);
 
 impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
@@ -44,7 +44,7 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
     }
 }
 
-/// A source whose broker answers questions as the test says; `None`: it cannot be reached.
+/// A source whose `inspect` result the test controls. `None` makes the broker unreachable.
 #[derive(Clone)]
 struct Asked {
     source: Arc<MemorySource>,
@@ -90,7 +90,7 @@ impl Source for Asked {
     }
 }
 
-/// Finds the one problem that contains all of `words`.
+/// Asserts that exactly one problem contains all of `words`.
 fn assert_reported(refused: &BuildError, words: &[&str]) {
     let found = refused
         .problems()
@@ -127,7 +127,7 @@ on_each_database! {
             (hasty, ["20 seconds (`ack_wait`)", "charge", "30 seconds"]),
             (odd, ["`orders`", "the stream", "no name"]),
         ];
-        // A broker that comes later than its consumers is no reason to refuse the start.
+        // An unreachable broker does not prevent startup.
         let inbox = builder().build().await.unwrap();
         for (learned, words) in &findings {
             source.answers(learned.clone());
@@ -244,7 +244,7 @@ on_each_database! {
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
         assert_reported(&refused, &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"]);
         assert_reported(&refused, &["several sources", "all go to", "`stateful`"]);
-        // Told of each source with that name, and by the source as well as by the runtime.
+        // These can be reported more than once: for each source with that name, and by both the source and the runtime.
         for words in [["source `more`", "\"a/b\""], ["source `orders`", "`deliveryTag`"]] {
             let told = refused.problems().iter().filter(|problem| words.iter().all(|word| problem.contains(word)));
             assert!(told.count() >= 1, "{words:?} in:\n{refused}");
@@ -253,7 +253,7 @@ on_each_database! {
             assert_reported(&refused, &["concurrency(8)", "at most 1"]);
             assert_reported(&refused, &["::serializable`", here, "isolation serializable"]);
         }
-        // The text holds all of it.
+        // The error's text includes every problem.
         for problem in refused.problems() {
             assert!(refused.to_string().contains(problem.as_str()));
         }
@@ -318,7 +318,7 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
     }
 
-    /// K9: what is too large to be stored would lose its session each time it comes.
+    /// A message that is too large to store would break its session on every delivery.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_source_of_messages_that_no_dead_letter_could_hold_is_refused_with_both_sizes() {
         let sandbox = Db::fresh(5).await;
@@ -359,7 +359,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn our_migrations_live_beside_the_applications_own() {
         let sandbox = Db::fresh(10).await;
-        // With the same version number, before and after ours.
+        // The application's migrations use the same version number, and run both before and after the inbox's.
         let application = |version, sql: &'static str| {
             Migrator::with_migrations(vec![Migration::new(
                 version,
@@ -477,7 +477,7 @@ mod sqlite_only {
         }
     }
 
-    /// A pool on a file with these settings.
+    /// Opens a pool on a file with these settings.
     async fn pool(
         file: PathBuf,
         set: impl FnOnce(SqliteConnectOptions) -> SqliteConnectOptions,
@@ -519,7 +519,7 @@ mod sqlite_only {
         assert_reported(&refused, &["locking_mode = exclusive", "normal"]);
     }
 
-    /// The journal is deleted without a look at whether its folder keeps that, and would undo the last commit.
+    /// SQLite deletes the journal without syncing its directory. If it reappears, it undoes the last commit.
     #[tokio::test]
     async fn a_journal_that_a_power_cut_can_bring_back_is_reported() {
         let (log, _guard) = EventLog::of_thread();
@@ -572,7 +572,7 @@ mod mysql_only {
         assert_reported(&refused, &["inbox_processed_messages", "claim_nonce"]);
     }
 
-    /// These are the pool's, whose other users see them too.
+    /// The pool applies these settings, so its other users see them too.
     #[tokio::test(flavor = "multi_thread")]
     async fn sessions_on_which_messages_would_wait_in_vain_are_refused_with_the_remedy() {
         let sandbox = MySql::fresh(5).await;
@@ -602,7 +602,7 @@ mod mysql_only {
                 "SET sql_mode = 'EMPTY_STRING_IS_NULL'",
                 ["EMPTY_STRING_IS_NULL", "remove that mode"],
             ),
-            // No check knows of this. The rehearsal of a transaction finds it.
+            // No specific check covers this. The test transaction at startup finds it.
             ("START TRANSACTION", ["rejected the XA", "XAER_OUTSIDE"]),
         ] {
             if setting.contains("EMPTY_STRING_IS_NULL") && !sandbox.is_mariadb().await {
@@ -626,7 +626,7 @@ mod mysql_only {
         }
     }
 
-    /// A server that is killed between two statements of a migration leaves it marked as unfinished.
+    /// If the server is killed between two statements, the migration stays marked as unfinished.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_that_was_cut_off_is_run_again() {
         let sandbox = MySql::fresh(5).await;

@@ -1,4 +1,4 @@
-//! What an operator can do with stored messages: resume, skip, replay, dry-run, and say how long they are kept.
+//! Operating on stored messages: resume, skip, replay, dry run and retention.
 
 use std::time::{Duration, SystemTime};
 
@@ -34,7 +34,7 @@ async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
     (sandbox, admin)
 }
 
-/// Orders that billing has just done, with their claims.
+/// Inserts orders that "billing" has just processed, with their claims.
 async fn done<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: impl IntoIterator<Item: AsRef<str>>) {
     let now = Db::in_seconds(-1);
     let (mut rows, mut claims) = (Vec::new(), Vec::new());
@@ -56,7 +56,7 @@ async fn done<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: impl IntoIterator<It
     Db::run(&sandbox.pool, &insert).await;
 }
 
-/// Changes the rows whose ids are like `pattern`.
+/// Updates the rows whose ids match the LIKE `pattern`.
 async fn set<Db: TestDatabase>(sandbox: &Sandbox<Db>, pattern: &str, changes: &str) {
     let update = format!("UPDATE inbox_messages SET {changes} WHERE message_id LIKE '{pattern}'");
     Db::run(&sandbox.pool, &update).await;
@@ -67,7 +67,7 @@ async fn ids_where<Db: TestDatabase>(sandbox: &Sandbox<Db>, condition: &str) -> 
     Db::texts(&sandbox.pool, &select).await
 }
 
-/// The ledger, once nothing more can run.
+/// Waits until nothing more can run, and returns the ledger.
 async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     eventually("nothing more can run", || async {
         let busy = "status IN ('pending', 'processing') OR claimed_at IS NOT NULL";
@@ -97,7 +97,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// An inbox that has received a, b, c and d of one aggregate.
+    /// Starts an inbox and delivers a, b, c and d with the same ordering key.
     async fn received(sandbox: &Sandbox<Db>, script: Script) -> Stage {
         let poll = Duration::from_millis(20);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |inbox| inbox.poll_interval(poll)).await;
@@ -108,7 +108,6 @@ on_each_database! {
         stage
     }
 
-    /// C06, K12
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resumed_head_runs_before_those_that_wait_or_stops_them_again() {
         let (sandbox, admin) = opened::<Db>().await;
@@ -161,7 +160,7 @@ on_each_database! {
     async fn a_message_that_was_refused_on_receipt_is_stored_by_the_replay_of_its_dead_letter() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default()).await;
-        // It can be decoded, but has no ordering key.
+        // This payload can be decoded, but has no ordering key.
         stage.broker.publish("orders", Envelope::new(r#"["acc-1", 100]"#).id("e").message_type("Terse"));
         all_acked(&stage.broker).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
@@ -256,7 +255,7 @@ on_each_database! {
             ended = messages.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
         }
         assert_eq!(sandbox.claims_total().await, 700);
-        // Workers finish what is queued, by a clock that is behind, and the one that was not done at the start.
+        // Simulates workers with a slow clock that finish the queued messages. They also finish 700, which was pending.
         set(&sandbox, "%", &format!("status = 'done', next_attempt_at = {}", Db::in_seconds(-DAY))).await;
         set(&sandbox, "700", &format!("next_attempt_at = {}", Db::in_seconds(1))).await;
 
@@ -393,7 +392,6 @@ on_each_database! {
         assert_eq!(sandbox.ledger_total().await, 0);
     }
 
-    /// K13
     #[tokio::test(flavor = "multi_thread")]
     async fn done_messages_go_after_their_own_time_and_open_ones_stay_with_their_claims() {
         let sandbox = Db::fresh(8).await;

@@ -1,4 +1,4 @@
-//! The inbox works under any name that the database allows, and sends no statement with one that it does not.
+//! The inbox works with any table name that the database allows, and never sends a statement with an invalid name.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ on_each_database! {
         Ok(())
     }
 
-    /// Migrates twice, processes, deduplicates, counts a failure and keeps dead letters under these names.
+    /// Migrates twice, processes, deduplicates, counts a failure and stores dead letters, using these table names.
     pub(super) async fn used(tables: Tables, qualified: impl Fn(&str) -> String) {
         let sandbox = Db::fresh(10).await;
-        // What the names could be confused with must stay untouched.
+        // Drops the default tables, so that any use of them fails.
         Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
@@ -60,7 +60,7 @@ on_each_database! {
         assert_eq!(sandbox.balance("acc-1").await, 100);
         assert_eq!(count(tables.name(TableKind::Processed)).await, 1);
         assert_eq!(count(tables.name(TableKind::DeadLetters)).await, 3);
-        // Of the failing one and the undecodable one: each dead letter with an id has a counted failure.
+        // The failing and the undecodable message. Each dead letter with an id has a counted failure.
         assert_eq!(count(tables.name(TableKind::Attempts)).await, 2);
         assert_eq!(count(tables.name(TableKind::Messages)).await, 0);
         assert_eq!(count(tables.name(TableKind::Audit)).await, 0);
@@ -81,7 +81,7 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn names_that_cannot_be_used_are_refused_before_any_statement() {
-        // Nothing listens there: a statement would be another error, and later.
+        // No server listens there, so sending a statement would cause a different error.
         let nowhere: Pool<Db> = unreachable_pool::<Db>();
         let bad = ["x\"; DROP TABLE y; --", "", " ", &"a".repeat(200), "a;b", "a\0b", "a'b", "a\\b"];
         for name in bad {
@@ -123,7 +123,7 @@ on_each_database! {
                 .tables(tables)
                 .build()
         };
-        // One inbox after the other, each with tables of its own: they know nothing of each other.
+        // Two inboxes with separate tables are independent.
         for tables in [tables, Tables::default()] {
             broker.publish("orders", order("m-1"));
             let running = Running::start(inbox(tables).await.unwrap());
@@ -173,7 +173,7 @@ mod schemas {
         postgres::used(tables, |table| format!("\"my-app\".\"{table}\"")).await;
     }
 
-    /// There a schema is a database, beside the one of the test.
+    /// In MySQL, a schema is a separate database.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_database_beside_the_own_is_made_and_used() {
         let name = unique("my-app");

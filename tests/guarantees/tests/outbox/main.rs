@@ -1,6 +1,6 @@
-//! What leaves a handler: a message goes out if its transaction commits, and a call whose answer is stored is not repeated.
+//! The outbox and steps. A message is sent if its transaction commits, and a call with a stored result is not repeated.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod post;

@@ -1,4 +1,4 @@
-//! A broker that a test can watch, hold and let fail.
+//! A publisher that a test can observe, block and make fail.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -15,12 +15,12 @@ pub(crate) enum Fault {
     Refused,
     Unroutable,
     Invalid,
-    /// It arrives, and its confirm does not.
+    /// The message arrives, but its confirm is lost.
     Unconfirmed,
     Panic,
-    /// It arrives, and is confirmed when the post has recovered.
+    /// The message arrives, and is confirmed once the post has recovered.
     Hanging,
-    /// It arrives, and is confirmed a little later.
+    /// The message arrives, and is confirmed after a short delay.
     Slow,
 }
 
@@ -46,7 +46,7 @@ impl Fault {
     }
 }
 
-/// Decides by a message's name, which is the beginning of its payload.
+/// Chooses a fault from a message's name, which is the start of its payload.
 type Rule = Box<dyn Fn(&str) -> Option<Fault> + Send>;
 
 #[derive(Clone, Default)]
@@ -88,19 +88,19 @@ impl Post {
         self.0.lock().unwrap().rule = None;
     }
 
-    /// Keeps confirms back until the result is dropped.
+    /// Withholds confirms until the result is dropped.
     pub(crate) fn hold(&self) -> watch::Sender<()> {
         let (hold, held) = watch::channel(());
         self.0.lock().unwrap().hold = Some(held);
         hold
     }
 
-    /// With their destinations, copies included.
+    /// Returns all messages with their destinations, including duplicates.
     pub(crate) fn arrived(&self) -> Vec<(String, Envelope)> {
         self.0.lock().unwrap().arrived.clone()
     }
 
-    /// As an inbox sees them: of each id the first.
+    /// Returns the names of the messages, deduplicated by id as an inbox would.
     pub(crate) fn names(&self) -> Vec<String> {
         let (arrived, mut ids) = (self.arrived(), HashSet::new());
         let firsts = arrived.iter().filter(|(_, one)| ids.insert(one.id.clone()));
@@ -119,7 +119,7 @@ impl Post {
         .await;
     }
 
-    /// Waits until these have arrived and no others, those of each key in this order.
+    /// Waits until exactly these messages have arrived, in this order within each key.
     pub(crate) async fn expect(&self, names: &[impl AsRef<str>]) {
         eventually(&format!("{} have arrived", names.len()), || async {
             self.names().len() >= names.len()
@@ -181,7 +181,7 @@ impl Publisher for Post {
         fault.map_or(Ok(()), |fault| Err(fault.at(destination)))
     }
 
-    /// In the worst order, and one invalid message spoils its batch, as on Kafka.
+    /// Uses the worst possible order. As on Kafka, one invalid message fails its whole batch.
     async fn publish_all(
         &self,
         destination: &str,

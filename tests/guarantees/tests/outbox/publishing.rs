@@ -1,4 +1,5 @@
-//! A message is in the outbox if its transaction commits, with what its writer said and what the message in hand passes on.
+//! A message enters the outbox if its transaction commits, with its own metadata and any that it inherits from the
+//! message being handled.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ use crate::scene::{HOUR, Scene, start};
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 on_each_database! {
-    /// Fails at its first attempt, and for good with `m-2`.
+    /// Fails on the first attempt, and always for `m-2`.
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
         let mut undone = tx.savepoint().await?;
@@ -30,7 +31,6 @@ on_each_database! {
         }
     }
 
-    /// C40, W38.
     #[tokio::test(flavor = "multi_thread")]
     async fn only_the_attempt_that_commits_publishes_and_a_duplicate_does_not() {
         let scene = Scene::<Db>::new().await;
@@ -60,7 +60,7 @@ on_each_database! {
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "rolled back").await.unwrap();
         tx.rollback().await.unwrap();
-        // Large ones are read apart, and these do not fit into one round.
+        // Large payloads are read separately, and these do not fit into one round.
         let payloads = [0, 1, 6 << 20, 40_000, 6 << 20, 6 << 20, 6 << 20, 2].map(|bytes| {
             let mut payload = vec![fastrand::u8(..); bytes];
             fastrand::fill(&mut payload[..bytes.min(1000)]);
@@ -172,7 +172,7 @@ async fn what_is_known_never_to_go_out_is_refused_when_it_is_written() {
     assert_eq!(scene.count("inbox_outbox").await, 0);
 }
 
-/// Books how its commit will be made.
+/// Records in the ledger how its transaction will be committed.
 #[inbox_handler(consumer = "billing")]
 async fn publish_if_odd(
     order: OrderPlaced,

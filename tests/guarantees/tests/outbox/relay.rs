@@ -1,4 +1,4 @@
-//! Every message goes out under its id, after those before it in its key, whatever fails and however many relay.
+//! Every message is sent with its id and in the order of its key, despite failures and concurrent relays.
 
 use std::future::pending;
 
@@ -12,7 +12,7 @@ use sqlx::Sqlite;
 use crate::post::{Fault, Post};
 use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch, write};
 
-/// The names of so many keys with so many messages each, in turns.
+/// Returns `each` message names for each of `keys` keys, interleaved.
 fn names(keys: usize, each: usize) -> Vec<String> {
     let turn = |n| (0..keys).map(move |key| format!("k{key}-{n}"));
     (1..=each).flat_map(turn).collect()
@@ -21,7 +21,6 @@ fn names(keys: usize, each: usize) -> Vec<String> {
 on_each_database! {
     slow: mysql, sqlite;
 
-    /// C40.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_that_ends_between_confirm_and_record_leaves_the_message_to_the_next_with_its_id() {
         let scene = Scene::<Db>::new().await;
@@ -40,7 +39,6 @@ on_each_database! {
         scene.post.expect(&["a-1", "a-2"]).await;
     }
 
-    /// C41.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_is_not_confirmed_stays_and_holds_its_key_and_no_other() {
         join_all([Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
@@ -84,7 +82,7 @@ on_each_database! {
         assert_eq!(scene.post.tries("a-1"), 1);
     }
 
-    /// K25. More than a round takes, in more lines than one statement reads.
+    /// Uses more messages than one round takes, and more keys than one statement reads.
     #[tokio::test(flavor = "multi_thread")]
     async fn three_relays_keep_the_order_of_each_key_through_failures() {
         let scene = Scene::<Db>::new().await;
@@ -118,7 +116,7 @@ on_each_database! {
         several_polls().await;
         assert_eq!(scene.post.tries("a-never"), 0);
 
-        // Its delay is no lag when it fails.
+        // If the message fails, its delay does not count as lag.
         scene.post.fail(|_| Some(Fault::Refused));
         let (written, due) = (Db::in_seconds(-3600), Db::in_seconds(-1));
         scene.run(&format!("UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'")).await;
@@ -220,7 +218,7 @@ mod overlapping {
             let scene = Scene::<Db>::new().await;
             let names = names(2100, 1);
             scene.publish(&names).await;
-            // In the second round.
+            // This message is in the second round.
             scene.post.fail_these(&["k2000-1"], Fault::Refused);
             let running = start(scene.relay()).await;
             scene.until_rows(2099, "status = 'sent'").await;
@@ -230,7 +228,7 @@ mod overlapping {
             assert_eq!(scene.post.arrived().len(), names.len());
         }
 
-        /// K25: its row comes before those that are sent or have failed already.
+        /// The late row has a lower id than rows that were already sent or have failed.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_transaction_that_commits_late_is_not_passed_over() {
             let scene = Scene::<Db>::new().await;
@@ -244,7 +242,7 @@ mod overlapping {
             scene.until_rows(1, "status = 'sent'").await;
             late.commit().await.unwrap();
             scene.post.until_tried("b-late", 2).await;
-            // Or the relay would find that row due again and again.
+            // Otherwise the relay would keep finding that row due.
             scene.until_rows(1, "next_attempt_at IS NOT NULL").await;
             scene.post.recover();
             scene.post.expect(&["a-1", "a-late", "b-late", "b-1", "b-2"]).await;

@@ -1,6 +1,6 @@
-//! A database and the post, on which any number of inboxes run as if each were a process.
+//! A database and a publisher, shared by inboxes that simulate separate processes.
 //!
-//! The message `a-2` is the second of the key `a`; `x` has no key.
+//! The message `a-2` is the second with the key `a`. The message `x` has no key.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Time for what must not happen.
+/// Waits long enough for an unwanted event to happen.
 pub(crate) async fn several_polls() {
     tokio::time::sleep(6 * POLL).await;
 }
@@ -66,12 +66,12 @@ impl<Db: TestDatabase> Scene<Db> {
             .retry(retry)
     }
 
-    /// A relay alone.
+    /// Returns an inbox that only relays.
     pub(crate) fn relay(&self) -> InboxBuilder<Db> {
         self.process().relay(self.post.clone())
     }
 
-    /// An inbox on the queue `orders`, without handlers and without a relay.
+    /// Returns an inbox on the queue `orders`, without handlers or a relay.
     pub(crate) fn inbox(&self) -> InboxBuilder<Db> {
         self.process().source("orders", self.broker.queue("orders"))
     }
@@ -96,12 +96,12 @@ impl<Db: TestDatabase> Scene<Db> {
         Db::run(&self.sandbox.pool, sql).await;
     }
 
-    /// How many rows there are in what follows FROM.
+    /// Counts rows. `rows` is the SQL after FROM.
     pub(crate) async fn count(&self, rows: &str) -> i64 {
         Db::number(&self.sandbox.pool, &format!("SELECT count(*) FROM {rows}")).await
     }
 
-    /// Waits until so many rows of the outbox meet a condition.
+    /// Waits until `count` outbox rows match `condition`.
     pub(crate) async fn until_rows(&self, count: i64, condition: &str) {
         let rows = format!("inbox_outbox WHERE {condition}");
         eventually(&format!("{count} rows in {rows}"), || async {

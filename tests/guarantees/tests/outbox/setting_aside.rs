@@ -1,4 +1,5 @@
-//! W37: what will never go out is set aside with its reason. It stops its own key at most, and an outage sets nothing aside.
+//! A message that can never be sent is set aside with its reason, and blocks at most its own key. An outage never
+//! causes this.
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
 use inbox_runtime::AdminError;

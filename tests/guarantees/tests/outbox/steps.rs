@@ -1,4 +1,4 @@
-//! A step that has answered is not called again, no transaction waits for a call, and claim and effect commit together.
+//! A completed step is not called again, no transaction is open during a call, and claim and effect commit together.
 
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -17,11 +17,11 @@ use tokio::sync::watch;
 
 use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch};
 
-/// A service that takes no key, so that every call shows: it answers with its number.
+/// A service that does not deduplicate, so that every call is visible. Each call returns its sequence number.
 #[derive(Clone, Default)]
 struct Card {
     keys: Arc<Mutex<Vec<String>>>,
-    /// So many calls fail.
+    /// The number of calls that fail.
     failures: Arc<AtomicI64>,
     hold: Arc<Mutex<Option<watch::Receiver<()>>>>,
 }
@@ -47,7 +47,7 @@ impl Card {
         self.keys.lock().unwrap().len().try_into().unwrap()
     }
 
-    /// Keeps calls from answering until the result is dropped.
+    /// Blocks calls until the result is dropped.
     fn hold(&self) -> watch::Sender<()> {
         let (hold, held) = watch::channel(());
         *self.hold.lock().unwrap() = Some(held);
@@ -87,7 +87,7 @@ async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: Hand
 on_each_database! {
     slow: mysql, sqlite;
 
-    /// Books the number of the call as the amount.
+    /// Bills the call's sequence number as the amount.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(mut order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(card): State<Card>) -> Result<(), HandlerError> {
         order.amount = steps.run("charge", |key| card.charge(key)).await?;
@@ -113,7 +113,7 @@ on_each_database! {
         assert_eq!(scene.sandbox.balance("acc-1").await, 2);
         assert_eq!(scene.count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'").await, 1);
 
-        // A duplicate does not even ask for the answer.
+        // A duplicate does not even read the stored result.
         scene.run("DELETE FROM inbox_steps").await;
         scene.broker.publish("orders", order("m-1"));
         process(&scene, &card, charge::handler()).await;
@@ -127,7 +127,7 @@ on_each_database! {
         let hold = card.hold();
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
-        // This would wait for an open claim.
+        // This insert would block if the claim were open.
         let nonce = if <Db as sqlx::Database>::NAME == "MySQL" { (", claim_nonce", ", 1") } else { ("", "") };
         let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})", nonce.0, nonce.1);
         scene.run(&claim).await;
@@ -148,7 +148,7 @@ on_each_database! {
         scene.run(&format!("UPDATE inbox_steps SET leased_until = {}", Db::in_seconds(-60))).await;
         eventually("the lease is renewed", || async { Db::number(&scene.sandbox.pool, &leased).await == 1 }).await;
 
-        // As if the first were on its last attempt after four crashes: its open start is no crash.
+        // Simulates a first copy on its last attempt after four crashes. Its open start must not count as a crash.
         scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 5, '')").await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
@@ -173,7 +173,7 @@ on_each_database! {
         let hold = card.hold();
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
-        // It was not dead after all.
+        // The other process was alive after all, and stores its result.
         scene.run("UPDATE inbox_steps SET signature = 'charge -> i64', result = '77'").await;
         drop(hold);
         all_acked(&scene.broker).await;
@@ -264,7 +264,7 @@ async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
     assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database takes"));
 }
 
-/// The id says what it does with its steps. It has one attempt.
+/// The message id selects how the handler uses its steps. It has one attempt.
 #[inbox_handler(consumer = "billing", max_attempts = 1, timeout = "2s")]
 async fn variants(
     _: OrderPlaced,
@@ -329,7 +329,7 @@ async fn a_changed_program_and_a_misuse_are_told_and_nothing_is_called() {
     );
 }
 
-/// Has no transaction at all. One step retries by itself, one remembers its error, and both run side by side.
+/// Opens no transaction, and runs two steps concurrently. One retries internally, and the other stores its error.
 #[inbox_handler(consumer = "billing")]
 async fn side_by_side(
     _: OrderPlaced,

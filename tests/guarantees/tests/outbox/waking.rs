@@ -1,6 +1,6 @@
-//! A relay does not wait for a poll where somebody knows of a message.
+//! A relay that is notified of a message does not wait for its next poll.
 //!
-//! Each test has an outbox of its own name, because the applications of all tests share this process.
+//! Each test uses a unique outbox name, because all tests can share one process.
 
 use inbox_guarantees::{OrderPlaced, eventually, on_each_database, order, unique};
 use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
@@ -8,7 +8,7 @@ use sqlx::Postgres;
 
 use crate::scene::{HOUR, SECOND, Scene, several_polls, start};
 
-/// Tables whose outbox has a name that no other test uses.
+/// Creates tables whose outbox has a unique name.
 async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
     let tables = Tables::default().prefix(&unique("o").replace('-', "_"));
     inbox_runtime::migrate_tables(&scene.sandbox.pool, &tables)
@@ -69,7 +69,7 @@ async fn postgres_wakes_the_relay_of_another_process() {
     tokio::join!(relay.stop(), service.stop());
 }
 
-/// A relay of this process would wake without it, so the test listens in its place.
+/// A relay in this process would wake without the notification, so the test listens instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_notifies_the_channel_that_relays_listen_to() {
     let scene = Scene::<Postgres>::new().await;

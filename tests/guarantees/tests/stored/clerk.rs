@@ -1,4 +1,4 @@
-//! The one handler of these tests: it books, and a test can watch it, hold it and let it fail.
+//! The handler of these tests. It writes to the ledger, and a test can observe it, block it and make it fail.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
@@ -18,14 +18,14 @@ pub(crate) struct Run {
     pub(crate) id: String,
     pub(crate) attempt: u32,
     pub(crate) envelope: Envelope,
-    /// How many messages came in the same call.
+    /// The number of messages in the same call.
     pub(crate) batch: usize,
     pub(crate) at: Instant,
 }
 
 type Rule<T> = Box<dyn Fn(&Run) -> T + Send>;
 
-/// What the handlers of a test are to do, and what they saw.
+/// Controls a test's handlers and records their runs.
 #[derive(Clone, Default)]
 pub(crate) struct Clerk(Arc<Mutex<Notes>>);
 
@@ -36,7 +36,7 @@ struct Notes {
     failure: Option<Rule<Option<HandlerError>>>,
 }
 
-/// Keeps runs from booking until it is dropped.
+/// Blocks runs before their ledger write, until it is dropped.
 pub(crate) struct Hold(watch::Sender<()>);
 
 impl Hold {
@@ -64,7 +64,7 @@ impl Clerk {
         Hold(hold)
     }
 
-    /// From now on these runs fail, after they have booked.
+    /// Makes matching runs fail after their ledger write.
     pub(crate) fn fail(&self, how: impl Fn(&Run) -> Option<HandlerError> + Send + 'static) {
         self.0.lock().unwrap().failure = Some(Box::new(how));
     }
@@ -85,7 +85,7 @@ impl Clerk {
         self.runs().into_iter().filter(|run| run.id == id).collect()
     }
 
-    /// What `Attempt` was in each run of a message.
+    /// Returns the `Attempt` of each run of a message.
     pub(crate) fn attempts(&self, id: &str) -> Vec<u32> {
         self.runs_of(id).iter().map(|run| run.attempt).collect()
     }
@@ -106,7 +106,7 @@ impl Clerk {
     }
 }
 
-/// Books on an account with its consumer's name. There is no such row, whose lock would keep an order by itself.
+/// Bills an account named after the consumer. That account has no row, so no row lock can impose an order.
 pub(crate) struct Booking<Db> {
     spec: HandlerSpec,
     clerk: Clerk,

@@ -1,4 +1,4 @@
-//! The record of each consumer: its id rules, its retention, and pausing.
+//! Each consumer's record: its id rules, its retention, and whether it is paused.
 
 use inbox_guarantees::{EventLog, eventually, on_each_database};
 use inbox_runtime::HandlerError;
@@ -17,7 +17,7 @@ on_each_database! {
         let (first, second) = tokio::join!(original(), original());
         let admin = first.and(second).unwrap().admin();
 
-        // More types, another mode, a worker and a rollback are no changes.
+        // Adding types, switching modes, starting a worker and rolling back a deploy do not change the id rules.
         scene.inbox(STORED).retention(48 * HOUR).build().await.unwrap();
         scene.worker(STORED).build().await.unwrap();
         assert_eq!(admin.consumers().await.unwrap()[0].processed_retention, Some(48 * HOUR));

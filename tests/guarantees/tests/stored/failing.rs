@@ -1,4 +1,4 @@
-//! What fails waits in the database, in nobody's way (cases C29, C30, C42 and W36).
+//! A failed message waits in the database without blocking others.
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database, on_each_server};
 use inbox_runtime::adapter::Disposition;
@@ -9,7 +9,6 @@ use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, sta
 on_each_database! {
     slow: mysql, sqlite;
 
-    /// C29, W36
     #[tokio::test(flavor = "multi_thread")]
     async fn a_later_try_holds_neither_a_delivery_nor_a_lease() {
         let scene = Scene::<Db>::new().await;
@@ -32,7 +31,6 @@ on_each_database! {
         running.stop().await;
     }
 
-    /// C30
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failing_message_backs_off_until_it_is_a_dead_letter() {
         let scene = Scene::<Db>::new().await;
@@ -54,7 +52,6 @@ on_each_database! {
         running.stop().await;
     }
 
-    /// C42
     #[tokio::test(flavor = "multi_thread")]
     async fn a_corrupt_row_is_dead_with_a_reason_and_stops_not_even_its_aggregate() {
         let scene = Scene::<Db>::new().await;
@@ -76,7 +73,7 @@ on_each_database! {
         let (running, monitor) = watch(scene.inbox(STORED.max_attempts(1)).concurrency(1).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3))).await;
         scene.deliver(&ids(20, 1)).await;
         eventually("the breaker opens", || async { monitor.health().consumers_with_open_breaker == ["billing"] }).await;
-        // A receipt is no success of the handler.
+        // Storing a message does not count as a success of the handler.
         scene.deliver(&["a-1"]).await;
         several_polls().await;
         scene.clerk.repair();
@@ -108,7 +105,6 @@ mod locked {
     on_each_server! {
         slow: mysql;
 
-        /// C42
         #[tokio::test(flavor = "multi_thread")]
         async fn a_row_that_another_session_holds_stops_no_other_aggregate() {
             let scene = Scene::<Db>::new().await;

@@ -1,4 +1,4 @@
-//! A process that is killed at any step leaves each effect once and in order.
+//! Each message takes effect once and in order, no matter at which fail point its process is killed.
 
 use inbox_guarantees::child::{Consumer, Orders, number, steps};
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -57,7 +57,7 @@ on_each_database! {
         }
         let orders = Orders { killer: Some("a-2".to_owned()), ..orders(&scene, &queue) };
         for deaths in 0.. {
-            // As inline, its first start is not written down.
+            // As in inline mode, the first start is not recorded.
             assert!(deaths <= 4, "max_attempts is 3");
             queue.until_consumed_by(0).await;
             tokio::select! {

@@ -14,7 +14,7 @@ use crate::scene::{Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, several_poll
 
 const LEASE: Duration = Duration::from_secs(2);
 
-/// Time for a lease to run out, and for the reaper to find it.
+/// Waits long enough for a lease to expire and for the reaper to find it.
 async fn outlast_the_lease() {
     sleep(2 * LEASE).await;
 }
@@ -87,7 +87,7 @@ on_each_database! {
     }
 }
 
-/// On SQLite nobody else writes while a handler runs.
+/// SQLite is excluded, because a running handler blocks all other writers.
 mod beside_a_handler {
     use super::*;
 
@@ -130,7 +130,7 @@ mod beside_a_handler {
             tokio::join!(loser.stop(), winner.stop());
         }
 
-        /// A renewal changes the row behind the back of the handler's snapshot.
+        /// A renewal changes the row after the handler's snapshot was taken.
         #[tokio::test(flavor = "multi_thread")]
         async fn neither_renewals_nor_receipts_conflict_with_handlers_at_a_stricter_isolation() {
             let at = async |isolation| {
@@ -144,7 +144,7 @@ mod beside_a_handler {
                 outlast_the_lease().await;
                 drop(hold);
                 scene.expect_in_order(&["c0-1", "c0-2", "c1-1", "c2-1"]).await;
-                // There handlers that overlap conflict in `inbox_attempts`, in either mode, and only one gets through.
+                // There, overlapping handlers conflict on `inbox_attempts` in either mode, and only one succeeds.
                 let is_one_at_a_time = Db::NAME == Postgres::NAME && isolation == Isolation::Serializable;
                 let ran_once = ids.iter().filter(|id| scene.clerk.attempts(id) == [1]).count();
                 assert!(ran_once >= if is_one_at_a_time { 1 } else { 3 }, "{ran_once} ran once at {isolation:?}");

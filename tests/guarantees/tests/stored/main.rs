@@ -1,6 +1,6 @@
-//! A message that is stored first and processed from the database has its effect once, and in its turn.
+//! In stored mode, each message takes effect once and in order.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod clerk;

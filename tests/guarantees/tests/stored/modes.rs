@@ -1,4 +1,4 @@
-//! Inline and stored handlers share deliveries, workers and one space of ids (corners K13 and K16).
+//! Inline and stored handlers share deliveries, workers and message ids.
 
 use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
 use inbox_runtime::adapter::Capabilities;
@@ -50,7 +50,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let ids = ids(12, 5);
         scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
-        // The old one parks what fails.
+        // The old instance parks failed messages.
         let without_delays = scene.broker.queue("old").with_capabilities(Capabilities::new());
         let old = scene.worker(INLINE).source("orders", without_delays).retry(RetryPolicy::default().first_delay(SECOND / 100).max_delay(SECOND / 10).max_delay_in_memory(SECOND / 1000));
         let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
@@ -135,7 +135,7 @@ mod with_an_inline_consumer {
         }
     }
 
-    /// A handler holds the only write lock.
+    /// A running handler holds the only write lock.
     #[tokio::test(flavor = "multi_thread")]
     async fn on_sqlite_a_receipt_gets_its_turn_between_two_handlers() {
         let scene = Scene::<Sqlite>::new().await;

@@ -1,4 +1,4 @@
-//! What is wrong with one version, one message or one consumer does not spread to the others.
+//! A problem with one version, message or consumer does not affect the others.
 
 use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
 use inbox_runtime::handler::Mode;
@@ -92,7 +92,7 @@ async fn an_ack_that_needs_a_flush_does_not_wait_for_a_stored_handler() {
             .broker
             .publish("orders", message("b-1").message_type("Inline"));
         gate.until_reached().await;
-        // So the stored message is in the queue when the inline one ends.
+        // Ensures that the stored message is queued when the inline one finishes.
         scene
             .broker
             .publish("orders", message("a-1").message_type("Slow"));

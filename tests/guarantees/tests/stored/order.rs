@@ -1,4 +1,4 @@
-//! The messages of an aggregate run in the order of their receipt, while others go on (case C39, corner K25).
+//! Messages with the same ordering key run in the order in which they were stored, without blocking other keys.
 
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
@@ -97,7 +97,7 @@ on_each_database! {
         }
         scene.deliver(&["a-1"]).await;
         scene.expect(&["a-1"]).await;
-        // K13: what was processed does not die afterwards.
+        // A message that was already processed is never dead-lettered.
         scene.deliver_one(Envelope::new("{}").id("a-1")).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 4]);
         for text in scene.sandbox.dead_letter_texts().await {
@@ -130,14 +130,13 @@ on_each_database! {
     }
 }
 
-/// On SQLite there is one writer at a time.
+/// SQLite is excluded, because it has only one writer.
 mod races {
     use super::*;
 
     on_each_server! {
         slow: mysql;
 
-        /// C39
         #[tokio::test(flavor = "multi_thread")]
         async fn an_aggregate_waits_for_its_slow_and_failing_head_and_another_does_not() {
             for spec in [ORDERED, ORDERED.batch(BatchLimits::new(10))] {
@@ -160,7 +159,7 @@ mod races {
             }
         }
 
-        /// The receipt saw a head, and the end of that head sees no successor yet.
+        /// The insert sees an unfinished predecessor, which finishes before it can see the new row.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_message_that_is_stored_just_as_its_predecessor_ends_gets_its_turn() {
             let scene = Scene::<Db>::new().await;
@@ -178,7 +177,6 @@ mod races {
             running.stop().await;
         }
 
-        /// K25
         #[tokio::test(flavor = "multi_thread")]
         async fn a_second_receipt_is_not_visible_before_the_first_of_its_aggregate() {
             let scene = Scene::<Db>::new().await;

@@ -1,4 +1,4 @@
-//! Leases that have run out come back fully released, by whichever process runs (case C38).
+//! Any running process releases expired leases completely.
 
 use inbox_guarantees::{eventually, on_each_database};
 use sqlx::{Database as _, Postgres};
@@ -16,7 +16,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2", "b-1"]).await;
         scene.lease_to_a_stranger("a-1", 1).await;
-        // The reaper's own leases are shorter than this one is old.
+        // This lease is older than the reaper's own lease duration, but has not expired.
         scene.lease_to_a_stranger("b-1", 3600).await;
         let reaper = start(scene.inbox(AUDIT).lease(SECOND)).await;
         scene.until_rows(1, RELEASED).await;
@@ -54,7 +54,7 @@ on_each_database! {
             })
             .await;
             tokio::join!(one.stop(), other.stop());
-            // Only there a row shows which transaction wrote it.
+            // Only PostgreSQL shows which transaction wrote a row.
             if Db::NAME == Postgres::NAME {
                 let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
                 assert!(most <= 10_000, "{most} rows at once");

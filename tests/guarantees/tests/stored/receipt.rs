@@ -1,4 +1,4 @@
-//! A receipt keeps the whole message, once, and only then is the broker acked (case C34, corners K12 and K13).
+//! A delivery is acked only after the whole message is stored, exactly once.
 
 use inbox_guarantees::{all_acked, eventually, on_each_database};
 use inbox_runtime::Envelope;
@@ -64,7 +64,7 @@ on_each_database! {
         eventually("all wait", || async { scene.broker.queue_state("orders").outstanding == ids.len() }).await;
         drop(gate);
         scene.expect_in_order(&ids).await;
-        // Those at the gate, those behind it, and the last if it was still on its way.
+        // One insert for the messages at the gate, one for those queued behind it, and one for a possible straggler.
         let inserts = scene.number("SELECT count(DISTINCT received_at) FROM inbox_messages").await;
         assert!(inserts <= 3, "{inserts} inserts");
         running.stop().await;

@@ -1,6 +1,6 @@
-//! A database, a broker and the clerk, on which any number of inboxes run as if each were a process.
+//! A database, a broker and the clerk, shared by inboxes that simulate separate processes.
 //!
-//! The message `a-2` is the second of the aggregate `a`.
+//! The message `a-2` is the second with the ordering key `a`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,13 +35,13 @@ pub(crate) fn message(id: &str) -> Envelope {
     Envelope::new(format!(r#"{{"customer":"{}"}}"#, aggregate(id))).id(id)
 }
 
-/// The ids of so many aggregates with so many messages each, in turns.
+/// Returns `each` ids for each of `aggregates` ordering keys, interleaved.
 pub(crate) fn ids(aggregates: usize, each: usize) -> Vec<String> {
     let turn = |n| (0..aggregates).map(move |aggregate| format!("c{aggregate}-{n}"));
     (1..=each).flat_map(turn).collect()
 }
 
-/// Time for what must not happen.
+/// Waits long enough for an unwanted event to happen.
 pub(crate) async fn several_polls() {
     tokio::time::sleep(6 * POLL).await;
 }
@@ -75,7 +75,7 @@ impl<Db: TestDatabase> Scene<Db> {
         }
     }
 
-    /// An inbox that receives and works.
+    /// Returns an inbox that both receives and processes messages.
     pub(crate) fn inbox(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         self.receiving(self.worker(spec))
     }
@@ -84,14 +84,14 @@ impl<Db: TestDatabase> Scene<Db> {
         worker.source("orders", self.broker.queue("orders"))
     }
 
-    /// An inbox without a source.
+    /// Returns an inbox without a source.
     pub(crate) fn worker(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         let address = Clone::clone(&*self.sandbox.pool.connect_options());
         let options = self.sandbox.pool.options().clone().max_connections(8);
         self.worker_on(options.connect_lazy_with(address), spec)
     }
 
-    /// Its leases do not run out, so the reaper cannot make up for what another part forgot.
+    /// Leases never expire here, so the reaper cannot hide a missing release.
     pub(crate) fn worker_on(&self, pool: Pool<Db>, spec: HandlerSpec) -> InboxBuilder<Db> {
         let retry = RetryPolicy::default().first_delay(POLL / 5);
         Inbox::builder(pool)
@@ -118,7 +118,7 @@ impl<Db: TestDatabase> Scene<Db> {
         all_acked(&self.broker).await;
     }
 
-    /// Leaves messages as a process does that ends right after their receipt.
+    /// Stores messages without processing them, like a process that exits right after receiving them.
     pub(crate) async fn store(&self, spec: HandlerSpec, ids: &[impl AsRef<str>]) {
         for id in ids {
             let envelope = message(id.as_ref()).header("due", "2100-01-01T00:00:00Z");
@@ -131,7 +131,7 @@ impl<Db: TestDatabase> Scene<Db> {
             .await;
     }
 
-    /// Gives a message to a process that never does anything, with a lease that ends in so many seconds.
+    /// Leases a message to a nonexistent process. The lease expires in `seconds`.
     pub(crate) async fn lease_to_a_stranger(&self, id: &str, seconds: i64) {
         let (began, ends) = (Db::in_seconds(-2), Db::in_seconds(seconds));
         self.run(&format!(
@@ -141,7 +141,7 @@ impl<Db: TestDatabase> Scene<Db> {
         .await;
     }
 
-    /// Makes a statement part of the receipt of one message; on PostgreSQL, of its COMMIT.
+    /// Adds a statement to the transaction that stores one message. On PostgreSQL, it runs at COMMIT.
     pub(crate) async fn with_the_receipt_of(&self, id: &str, statement: &str) {
         let trigger = "TRIGGER extra AFTER INSERT ON inbox_messages";
         let is_it = format!("new.message_id = '{id}'");
@@ -164,7 +164,7 @@ impl<Db: TestDatabase> Scene<Db> {
         Db::number(&self.sandbox.pool, sql).await
     }
 
-    /// How many rows of `inbox_messages` meet a condition.
+    /// Counts the rows of `inbox_messages` that match `condition`.
     pub(crate) async fn rows(&self, condition: &str) -> i64 {
         let sql = format!("SELECT count(*) FROM inbox_messages WHERE {condition}");
         self.number(&sql).await
@@ -177,19 +177,19 @@ impl<Db: TestDatabase> Scene<Db> {
         .await;
     }
 
-    /// The ids that a consumer has booked, in that order.
+    /// Returns the ids in a consumer's ledger, in order.
     pub(crate) async fn booked(&self, consumer: &str) -> Vec<String> {
         let sql = format!("SELECT msg_id FROM ledger WHERE account = '{consumer}' ORDER BY id");
         Db::texts(&self.sandbox.pool, &sql).await
     }
 
-    /// Waits until billing has booked these, each once, and no others.
+    /// Waits until "billing" has processed exactly these messages, once each.
     pub(crate) async fn expect(&self, ids: &[impl AsRef<str>]) {
         self.expect_sorted(ids.iter().map(AsRef::as_ref).collect(), |id| id)
             .await;
     }
 
-    /// The same, and those of each aggregate in this order.
+    /// Like `expect`, but also checks the order within each ordering key.
     pub(crate) async fn expect_in_order(&self, ids: &[impl AsRef<str>]) {
         self.expect_sorted(ids.iter().map(AsRef::as_ref).collect(), aggregate)
             .await;
@@ -207,7 +207,7 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 }
 
-/// Holds an inbox at a step until it is dropped.
+/// Blocks an inbox at a fail point until the gate is dropped.
 #[derive(Default)]
 pub(crate) struct Gate {
     is_reached: Arc<AtomicBool>,

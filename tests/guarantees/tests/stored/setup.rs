@@ -1,4 +1,4 @@
-//! What `build()` refuses, and that what it accepts is enough.
+//! `build()` rejects invalid configurations of stored mode, and the configurations that it accepts work.
 
 use inbox_guarantees::{TestDatabase, environment, on_each_database, workers};
 use inbox_runtime::InboxBuilder;

@@ -1,4 +1,4 @@
-//! A message runs when it is due: not before, and without waiting for a poll where somebody knows of it.
+//! A message never runs before it is due, and a notified process runs it without waiting for a poll.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -58,7 +58,8 @@ on_each_database! {
         for text in scene.sandbox.dead_letter_texts().await {
             assert!(text.contains("due"), "{text}");
         }
-        // Beyond what a column holds. Stored or dead, it is acked and does not run.
+        // This time is out of the column's range. Whether stored or dead-lettered, the message is acked and does not
+        // run.
         scene.deliver_one(message("b-1").header("due", "9999-12-31T23:59:59-12:00")).await;
         several_polls().await;
         running.stop().await;
@@ -69,7 +70,7 @@ on_each_database! {
 const LISTENERS: &str =
     "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
 
-/// A process that receives and notifies, while its only worker is busy.
+/// Starts an inbox that receives and notifies while its only worker is busy.
 async fn busy_receiver(scene: &Scene<Postgres>) -> (Running, Hold) {
     let hold = scene.clerk.hold(|run| run.id == "busy");
     let inbox = scene.inbox(STORED).concurrency(1).prefetch(64);

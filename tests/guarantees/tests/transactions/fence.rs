@@ -1,6 +1,5 @@
-//! A handler that ends the inbox transaction, or breaks it and says `Ok`, is never taken for a success: what
-//! the database can prevent is prevented, the rest is found by the fence and reported. What a handler can do to its
-//! transaction, and what is left of it then, differs from one database to the next.
+//! A handler that ends the inbox's transaction, or breaks it and returns `Ok`, never counts as a success. The database
+//! prevents some of these mistakes, and the fence detects the rest. The details differ between databases.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler}
 
 const LATE: &str = "INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 1, 'late')";
 
-/// What one worker made of m-1, and of m-2 behind it.
+/// One worker that handles m-1 and then m-2.
 struct Trial<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     stage: Stage,
@@ -45,24 +44,24 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         self.stage.script.runs("m-1")
     }
 
-    /// What each run of m-1 was answered is this.
+    /// Asserts that every run of m-1 got these results.
     fn assert_answered(&self, answers: &[&str]) {
         assert_eq!(self.answers(), answers.repeat(self.runs()));
     }
 
-    /// Why a message is a dead letter.
+    /// Returns the reasons of a message's dead letters.
     async fn reasons(&self, id: &str) -> Vec<String> {
         let sql = format!("SELECT reason FROM inbox_dead_letters WHERE message_id = '{id}'");
         Db::texts(&self.sandbox.pool, &sql).await
     }
 
-    /// What holds whatever m-1 did: nothing was written behind the transaction's back, every delivery was
-    /// settled once and m-1 acked once, and the worker goes on.
+    /// Asserts the invariants of every trial: nothing was written outside the transaction, each delivery was settled
+    /// once, m-1 was acked once, and the worker continues.
     async fn common(self) {
         self.common_with(0).await;
     }
 
-    /// The same where so many writes of [`LATE`] were in the transaction.
+    /// Like `common`, but expects `late` writes of [`LATE`] inside the transaction.
     async fn common_with(self, late: i64) {
         assert_eq!(self.stage.acks("m-1"), 1);
         assert_eq!(self.stage.acks("m-2"), 1);
@@ -75,7 +74,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         if reasons.is_empty() {
             self.sandbox.assert_stored_once("m-2").await;
         } else {
-            // m-1 made durable what was m-2's too, and a person is reported.
+            // m-1 also committed the claim of m-2, so both are reported.
             assert!(is_shared(), "{reasons:?}");
             assert_eq!(self.reasons("m-1").await, ["handler_committed"]);
             assert_eq!(reasons, ["handler_committed"]);
@@ -100,13 +99,13 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         }
     }
 
-    /// m-1 became durable by its handler's doing.
+    /// Asserts that the handler's own COMMIT made m-1 durable.
     async fn handler_committed(self, words: &[&str]) {
         self.only_dead_letter("handler_committed", words).await;
         self.sandbox.assert_stored_once("m-1").await;
         assert_eq!(self.runs(), 1, "what the handler committed was repeated");
         assert_eq!(self.stage.acks("m-1"), 1);
-        // Its redelivery is a duplicate and leaves the entry alone.
+        // A redelivery is a duplicate, and does not change the dead letter.
         self.stage.broker.clear_log();
         self.stage.publish("m-1");
         self.stage.deliver("m-2").await;
@@ -115,7 +114,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         self.common().await;
     }
 
-    /// m-1 left nothing behind but its counted failures, and then its dead letter.
+    /// Asserts that m-1 left only its counted failures and its dead letter.
     async fn refused(self, words: &[&str]) {
         self.only_dead_letter("attempts_exhausted", words).await;
         assert_eq!(self.sandbox.ledger_rows("m-1").await, 0);
@@ -124,7 +123,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         self.common().await;
     }
 
-    /// m-1 left nothing behind. Its failure looks like a lost connection, so it is parked with an alert.
+    /// Asserts that m-1 had no effect. Its failure looks like a lost connection, so it is parked with an alert.
     async fn parked(self, words: &[&str]) {
         let alert = self.stage.monitor.health().fault.unwrap();
         assert!(words.iter().all(|word| alert.contains(word)), "{alert}");
@@ -145,7 +144,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         self.common_with(late).await;
     }
 
-    /// The handler swallowed the answer to a ROLLBACK, and wrote behind it so often.
+    /// Checks a handler that ran ROLLBACK, ignored the result, and then wrote `late` times.
     async fn after_rollback(self, late: i64, words: &[&str])
     where
         Db: Prevention,
@@ -159,13 +158,13 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
     }
 }
 
-/// How the database keeps a handler in its transaction.
+/// How the database keeps a handler inside its transaction.
 trait Prevention {
-    /// What ROLLBACK, and a write behind it, are answered.
+    /// The results of ROLLBACK and of a write after it.
     const ANSWERS: [&'static str; 2];
-    /// How it refuses a write outside our transaction.
+    /// The error text for a write outside the inbox's transaction.
     const TEXT: &'static str;
-    /// What is reported of a write in a transaction that the handler began itself, and left open.
+    /// The error text for a write in a transaction that the handler began and left open.
     const BEGUN: &'static str;
 }
 
@@ -202,7 +201,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// Like [`charge`], and forgets m-1's savepoint with the script's work in it.
+    /// Like [`charge`], but leaks the savepoint in which m-1 runs its script.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
     async fn forgets(
         order: OrderPlaced,
@@ -346,7 +345,7 @@ mod on_postgres {
             "SET SESSION CHARACTERISTICS AS TRANSACTION READ WRITE",
         ] {
             let script = Script::default()
-                // Long enough for m-1 to wait already, so that nothing comes between their transactions.
+                // Long enough for m-1 to be queued, so that its transaction follows immediately.
                 .always(
                     "m-0",
                     [Step::Sleep(Duration::from_millis(100)), run(leaves)],
@@ -525,7 +524,7 @@ mod on_postgres {
             trial.stage.broker.settled().len() >= 2
         })
         .await;
-        // For another account: the row of the first one stays locked.
+        // Uses another account, because the first account's row stays locked.
         let other = Envelope::new(r#"{"account":"acc-2","amount":100}"#);
         trial
             .stage
@@ -557,10 +556,10 @@ mod on_mysql {
     use super::*;
     use sqlx::{AssertSqlSafe, Executor as _, MySql};
 
-    /// XAER_RMFAIL, by its SQLSTATE.
+    /// The SQLSTATE of `XAER_RMFAIL`.
     pub(super) const BY_XA: &str = "error XAE07";
 
-    /// The handler's second row, which somebody else has locked.
+    /// Updates the handler's second row, which another session has locked.
     const SECOND: &str = "UPDATE accounts SET balance = balance + 0 WHERE id = 'acc-2'";
 
     #[tokio::test(flavor = "multi_thread")]
@@ -616,7 +615,7 @@ mod on_mysql {
         of(steps).await.refused(&["did not finish within 1s"]).await;
     }
 
-    /// Like [`charge`], with time for what others do meanwhile.
+    /// Like [`charge`], with a longer timeout.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
     async fn waits(
         order: OrderPlaced,
@@ -628,7 +627,7 @@ mod on_mysql {
         script.play(&id, tx).await
     }
 
-    /// m-1 runs into a deadlock in the first of its runs, and goes on with `steps`.
+    /// Makes m-1 deadlock on its first run, and then continue with `steps`.
     async fn in_conflict(steps: Vec<Step>, then: Vec<Step>) -> Trial<MySql> {
         let barrier = unique("barrier");
         let sandbox = MySql::fresh(6).await;
@@ -642,7 +641,7 @@ mod on_mysql {
         let trial = Trial::start(sandbox, script, waits::handler()).await;
 
         let mut other = trial.sandbox.pool.begin().await.unwrap();
-        // The server undoes whoever has changed less.
+        // The server rolls back the transaction that has changed fewer rows.
         other
             .execute("INSERT INTO ledger (account, amount, msg_id) \
                  WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < 900) \
@@ -659,7 +658,7 @@ mod on_mysql {
                 .unwrap();
             other.commit().await.unwrap();
         });
-        // Whoever waits first: the other one's wait is the deadlock.
+        // Regardless of which session waits first, the second wait causes the deadlock.
         gate.execute("DO RELEASE_ALL_LOCKS()").await.unwrap();
         waiting.await.unwrap();
         trial
@@ -679,7 +678,7 @@ mod on_mysql {
         trial.stage.deliver("m-2").await;
         let answers = trial.answers();
         assert_eq!(answers[1], "error 40001");
-        // The writes and the COMMIT. MariaDB says XAE07, MySQL also XA102.
+        // The writes and the COMMIT. MariaDB returns XAE07, and MySQL can also return XA102.
         for step in [2, 4, 5, 6] {
             assert!(answers[step].starts_with("error XA"), "{answers:?}");
         }
@@ -726,7 +725,7 @@ mod on_mysql {
         trial.common().await;
     }
 
-    /// In its first run, drops a query after it was sent: its answers come to whoever asks next.
+    /// On the first run, drops a query after sending it, so that the next query receives its responses.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
     async fn drops_a_query(
         order: OrderPlaced,
@@ -758,7 +757,7 @@ mod on_mysql {
         let steps = [run("CREATE TEMPORARY TABLE inbox_processed_messages \
                  (message_id VARBINARY(255), consumer_name VARBINARY(255), claim_nonce BIGINT UNSIGNED)")];
         let trial = of(steps).await;
-        // MySQL does not let it come to that.
+        // MySQL already rejects the temporary table.
         let is_mariadb = trial.sandbox.is_mariadb().await;
         let why = if is_mariadb {
             ENDED

@@ -1,4 +1,4 @@
-//! The promise at each isolation level that a handler can ask for.
+//! The guarantee holds at each isolation level that a handler can request.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,11 +15,11 @@ use inbox_runtime::testing::FailPoint;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
-/// What the database answered when it was asked for its level.
+/// The isolation levels that the database reported.
 #[derive(Clone, Default)]
 struct Levels(Arc<Mutex<BTreeSet<String>>>);
 
-/// What an older version of the application expects of every order, which is then a dead letter to it.
+/// The payload that an older version of the application expects. That version dead-letters every order.
 #[derive(serde::Deserialize)]
 #[expect(dead_code, reason = "no message has it")]
 struct Older {
@@ -67,10 +67,10 @@ where
     assert_eq!(levels, BTreeSet::from([told.to_owned()]));
 }
 
-/// One process keeps a message as a dead letter while the claim of another one waits for it. The snapshot of that one may be
-/// from before its wait, and the message must not be processed beside its open dead letter all the same.
+/// One process dead-letters a message while another waits to claim it. The second must not process the message, even if
+/// its snapshot predates the dead letter.
 ///
-/// With `is_forgotten` its failures were counted before, and a person's replay forgets them meanwhile.
+/// With `is_forgotten`, the message has earlier failures, which a replay deletes during the wait.
 async fn kept_while_waiting<H: Handler>(
     keeper: impl Handler<Db = H::Db>,
     handler: H,
@@ -189,7 +189,7 @@ macro_rules! at_level {
 
             #[tokio::test(flavor = "multi_thread")]
             async fn a_dead_letter_that_is_kept_while_its_claim_is_waited_for_blocks_the_id() {
-                // Where one may write at a time, nobody can forget anything while the letter is kept.
+                // With a single writer, nothing can be deleted while the dead letter is being stored.
                 let writes_alone = max_concurrency::<$Db>() == Some(1);
                 for is_forgotten in [false, true]
                     .into_iter()
@@ -237,7 +237,7 @@ mod mysql {
         ASK,
         "READ-COMMITTED"
     );
-    // Neither server's own REPEATABLE READ would do: see `lost_updates`.
+    // The native REPEATABLE READ of both servers is too weak. See `lost_updates`.
     at_level!(
         repeatable_read,
         MySql,
@@ -249,7 +249,7 @@ mod mysql {
     at_level!(serializable, MySql, "serializable", ASK, "SERIALIZABLE");
 }
 
-/// It has one level, of which it does not speak.
+/// SQLite has one isolation level, and cannot report it.
 mod sqlite {
     use super::*;
 

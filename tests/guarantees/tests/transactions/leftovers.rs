@@ -1,5 +1,4 @@
-//! What a handler leaves half-done on its session decides about no message: not about its own, and not about the
-//! one that comes next.
+//! State that a handler leaves on its session does not change the outcome of its message or of the next one.
 
 use futures_util::StreamExt as _;
 use inbox_guarantees::dispatch::is_shared;
@@ -12,7 +11,7 @@ use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Executor as _, MySql, Postgres, Sqlite};
 
-/// A row that only COMMIT refuses.
+/// Inserts a row that violates a deferred constraint.
 const ORPHAN: &str = "INSERT INTO child VALUES ('nobody')";
 const CHILD: &str =
     "CREATE TABLE child (account text REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
@@ -24,9 +23,9 @@ where
     Stage::start(&sandbox.pool, script, handler, |builder| builder).await
 }
 
-/// What each database lets a handler leave behind.
+/// Database-specific state that a handler can leave behind.
 trait Leftovers: TestDatabase {
-    /// Lets the session, or what is left of the transaction, write no more, and is done with it.
+    /// Makes the session or the rest of the transaction read-only.
     const READ_ONLY: &str;
 }
 
@@ -54,7 +53,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// Like [`charge`]; m-1 leaves answers behind that nobody reads.
+    /// Like [`charge`], but m-1 leaves unread responses.
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
     async fn looks_away(
         order: OrderPlaced,
@@ -132,7 +131,7 @@ async fn half_read_copy(tx: &mut Tx<Postgres>) {
     }
 }
 
-/// Like [`postgres::charge`]; in m-1's first run it leaves a COPY half-read, and does not look at what comes after.
+/// Like [`postgres::charge`], but the first run of m-1 leaves a COPY half read and ignores later results.
 #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
 async fn copies(
     order: OrderPlaced,
@@ -150,7 +149,7 @@ async fn copies(
     Ok(())
 }
 
-/// What the driver takes for the answers to fence and COMMIT belongs to the statements before.
+/// The driver mistakes the responses to earlier statements for those to the fence and the COMMIT.
 async fn shifted(ignored: &str) {
     let sandbox = Postgres::fresh(2).await;
     Postgres::run(&sandbox.pool, CHILD).await;
@@ -176,7 +175,7 @@ async fn as_many_answers_as_a_commit_has_are_no_commit() {
     shifted("SELECT 1; SELECT 2; SELECT 3; SELECT 4").await;
 }
 
-/// Like [`postgres::charge`]; m-1 leaves two answers more than were read.
+/// Like [`postgres::charge`], but m-1 leaves two unread responses.
 #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
 async fn copies_twice(
     order: OrderPlaced,
@@ -216,8 +215,8 @@ async fn an_answer_that_belongs_to_another_statement_makes_no_duplicate_of_the_n
 
 macro_rules! halves {
     ($db:ty, $name:ident) => {
-        /// Bills in a savepoint and writes once more behind it. In the first run of m-1 and m-3 it asks for a savepoint in a
-        /// transaction that has failed, which leaves the driver without one.
+        /// Bills in a savepoint, and writes again after it. The first runs of m-1 and m-3 request a savepoint in a
+        /// failed transaction, after which the driver believes that no transaction is open.
         #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
         async fn $name(
             order: OrderPlaced,
@@ -331,7 +330,7 @@ async fn a_read_only_end_after_a_failure_is_a_failure_that_counts() {
     stage.stop().await;
 }
 
-/// `swallows` makes a trigger that takes claims away in silence, which MariaDB's cannot do.
+/// `swallows` creates a trigger that silently discards claims. MariaDB's triggers cannot do that.
 async fn swallowed<H: Handler>(handler: H, (swallows, no_more): (String, &str))
 where
     H::Db: TestDatabase,
@@ -355,7 +354,7 @@ where
     stage.stop().await;
 }
 
-/// A trigger that leaves out what is done to claims, in silence, and what takes it away.
+/// Returns SQL to create and to drop a trigger that silently skips `event` on claims.
 fn ignores_on_postgres(event: &str) -> (String, &'static str) {
     let ignores = format!(
         "CREATE FUNCTION ignore() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
@@ -382,7 +381,7 @@ async fn something_that_swallows_claims_makes_no_duplicates_on_sqlite() {
     swallowed(sqlite::charge::handler(), ignores_on_sqlite("INSERT")).await;
 }
 
-/// `keeps` lets nobody delete a claim, in silence.
+/// `keeps` creates a trigger that silently skips deletes of claims.
 async fn kept<H: Handler>(handler: H, (keeps, no_more): (String, &str))
 where
     H::Db: TestDatabase,
@@ -472,7 +471,7 @@ mod on_sqlite {
     use inbox_runtime::adapter::Disposition;
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 
-    /// Limits its queries with a progress handler, whose time is up when the next message comes.
+    /// Limits its queries with a progress handler, whose deadline has passed when the next message arrives.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
     async fn limits_itself(
         order: OrderPlaced,
@@ -506,7 +505,7 @@ mod on_sqlite {
         stage.stop().await;
     }
 
-    /// SQLite cannot take these back, so the session is closed, and nobody else sees them.
+    /// SQLite cannot undo these changes, so the session is closed.
     #[tokio::test(flavor = "multi_thread")]
     async fn settings_and_databases_of_a_handler_end_with_its_message() {
         for (change, look) in [
@@ -563,8 +562,8 @@ mod on_sqlite {
         }
     }
 
-    /// What is no setting of the session: it is in the file, or the whole process's. And `mmap_size`, which changes no
-    /// answer.
+    /// Pragmas that belong to the file or the process rather than the session, and `mmap_size`, which affects no
+    /// result.
     const NO_SETTINGS: &str = "'application_id', 'data_version', 'default_cache_size', 'freelist_count', \
                                'hard_heap_limit', 'incremental_vacuum', 'mmap_size', 'page_count', \
                                'schema_version', 'shrink_memory', 'soft_heap_limit', 'user_version'";
@@ -612,7 +611,7 @@ mod on_sqlite {
         stage.stop().await;
     }
 
-    /// m-1 leaves a temporary trigger that swallows what is written to a table of ours.
+    /// m-1 leaves a temporary trigger that discards inserts into one of the inbox's tables.
     async fn swallowing(table: &str) -> (Sandbox<Sqlite>, Stage) {
         let sandbox = Sqlite::fresh(2).await;
         let trigger = format!(
@@ -644,7 +643,7 @@ mod on_sqlite {
         stage.stop().await;
     }
 
-    /// The constraint takes the whole transaction back, and a savepoint would begin another one.
+    /// The violation rolls back the whole transaction, so a savepoint would begin a new one.
     const LOSES: &str = "INSERT OR ROLLBACK INTO accounts (id, balance) VALUES ('acc-1', 0)";
 
     #[tokio::test(flavor = "multi_thread")]
@@ -685,7 +684,7 @@ mod on_sqlite {
             let names =
                 format!("SELECT name FROM pragma_pragma_list WHERE name NOT IN ({NO_SETTINGS})");
             let mut settings = Sqlite::texts(&sandbox.pool, &names).await;
-            // Nothing but this tells what it is set to.
+            // This pragma cannot be read, so a LIKE query checks it instead.
             settings.retain(|name| name != "case_sensitive_like");
             let mut looks: Vec<_> = settings
                 .into_iter()
@@ -726,7 +725,7 @@ mod on_sqlite {
     }
 }
 
-/// A HANDLER that is open holds on to its table, and to what its session may read of it.
+/// An open `HANDLER` locks its table, and lets its session keep reading it.
 mod handlers_of_mysql {
     use super::*;
     use sqlx::MySql;
@@ -752,11 +751,11 @@ mod handlers_of_mysql {
             builder.messages_per_transaction(1)
         })
         .await;
-        // One after the other on the same worker, also without a pause between them.
+        // The same worker runs both in sequence, sometimes without going idle between them.
         for _ in 0..3 {
             for id in ["m-1", "m-2"] {
                 stage.publish(id);
-                // In a batch they would be one piece of work.
+                // Otherwise they would share a transaction.
                 if is_shared() {
                     all_acked(&stage.broker).await;
                 }

@@ -41,7 +41,7 @@ on_each_server! {
         sqlx::query(write).bind(balance + order.amount).execute(tx).await.map(drop)
     }
 
-    // One attempt, for a conflict costs none.
+    // One attempt is enough, because conflicts cost none.
     #[inbox_handler(consumer = "billing", isolation = "repeatable read", own_transaction = true, max_attempts = 1)]
     async fn careful(order: OrderPlaced, tx: &mut Tx<Db>, State(reads): State<Reads>) -> Result<(), HandlerError> {
         Ok(add(&order, tx, &reads).await?)

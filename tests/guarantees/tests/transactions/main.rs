@@ -1,6 +1,6 @@
-//! The transaction and the session that a handler is given, and what its mistakes can do to them.
+//! The handler's transaction and session, and their protection against the handler's mistakes.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod fence;

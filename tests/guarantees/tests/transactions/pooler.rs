@@ -1,5 +1,5 @@
-//! C14: behind PgBouncer in transaction mode, with the settings that the documentation asks for: each transaction has
-//! another session of the server, of which there are two.
+//! The inbox behind PgBouncer in transaction mode, with the documented settings. Each transaction can get either of two
+//! server sessions.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ async fn commit(
     Ok(())
 }
 
-/// The options of connections through the pooler to the database of a test.
+/// Returns the options for connecting to a test's database through the pooler.
 fn through_pooler(sandbox: &Sandbox<Postgres>) -> PgConnectOptions {
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let direct = sandbox.pool.connect_options();
@@ -80,7 +80,7 @@ fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
 
-/// What each session of the server has, when both are in use.
+/// Asserts that neither server session has leftover state.
 async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
     const STATE: &str = "SELECT concat_ws(' ', current_setting('lock_timeout'), current_setting('statement_timeout'), \
          current_setting('default_transaction_read_only'), current_setting('client_connection_check_interval', true), \
@@ -134,7 +134,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
         .await
         .unwrap();
     let running = Running::start(inbox);
-    // While more messages wait than there are sessions, others get their turn too.
+    // Other clients get a session even while the inbox has a backlog.
     eventually("the first ack", || {
         std::future::ready(!record.acks().is_empty())
     })
@@ -170,7 +170,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
     let broker = MemoryBroker::new();
-    // Without delays of the broker, what failed waits in the database.
+    // The broker has no delays, so failed messages are parked.
     let source = broker
         .queue("orders")
         .with_capabilities(Capabilities::new().counts_nacks(false));
@@ -213,7 +213,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
         sandbox.assert_stored_once(&format!("flaky-{n}")).await;
         assert_eq!(sandbox.attempts(&format!("flaky-{n}")).await, 0);
     }
-    // It made itself durable, and only a person knows what that means.
+    // The handler committed its own transaction, so an operator must review it.
     sandbox.assert_stored_once("escaping").await;
     assert_eq!(sandbox.dead_letters().await, ["handler_committed"]);
     let told = sandbox.dead_letter_texts().await.concat();
@@ -224,7 +224,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     assert_untouched(&pool, &sandbox).await;
 }
 
-/// What a person does with dead letters, from several places at once, so that the sessions of the server change hands.
+/// Runs admin operations concurrently, so that clients switch between server sessions.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_looked_at_replayed_and_discarded() {
     const LETTERS: usize = 12;
@@ -320,12 +320,12 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     assert_untouched(&pool, &sandbox).await;
 }
 
-/// Start-up can fail to see a pooler, or it comes later: then it costs time.
+/// Startup can miss a pooler, or one can be added later. That slows processing, but loses nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pooler_that_nobody_announced_costs_no_message() {
     let sandbox = Postgres::fresh(2).await;
     let direct = PgConnectOptions::clone(&sandbox.pool.connect_options());
-    // No connection is used twice, so that all are of the kind that comes later.
+    // Connections are never reused, so after the switch all of them go through the pooler.
     let pool = PgPoolOptions::new()
         .max_connections(CLIENTS)
         .after_release(|_, _| Box::pin(std::future::ready(Ok(false))))
@@ -340,7 +340,7 @@ async fn a_pooler_that_nobody_announced_costs_no_message() {
         .unwrap();
     pool.set_connect_options(through_pooler(&sandbox).statement_cache_capacity(0));
     let running = Running::start(inbox);
-    // Many at once, and some that find an idle worker with a session.
+    // A backlog, and then single messages for an idle worker that still has a session.
     for n in 1..=40 {
         broker.publish_copies("orders", order(&format!("many-{n}")), 2);
     }
@@ -395,7 +395,7 @@ async fn what_does_not_fit_a_pooler_is_refused_with_the_remedy() {
             "{remedy}: {refused}"
         );
     }
-    // With nothing between there is nothing to refuse.
+    // Without a pooler, the same configuration is accepted.
     assert!(build(sandbox.pool.clone()).build().await.is_ok());
 }
 
@@ -404,7 +404,7 @@ async fn sleep_on_the_server(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx
     tx.execute("SELECT pg_sleep(600)").await.map(drop)
 }
 
-/// Two such statements take all sessions of the pooler, and on PostgreSQL 13 it takes one more to end them.
+/// Two such statements occupy all of the pooler's sessions, and PostgreSQL 13 needs another to cancel them.
 #[tokio::test]
 async fn statements_that_outlast_their_handlers_are_ended_and_counted() {
     let sandbox = Postgres::fresh(2).await;

@@ -1,4 +1,4 @@
-//! How often the inbox asks the database, exactly: what a message costs besides the statements of its handler.
+//! The exact numbers of round trips and statements that a message costs, in addition to those of its handler.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 #[derive(Clone)]
 struct Gate(Arc<Semaphore>);
 
-/// Two statements; `gate-..` waits before them.
+/// Runs two statements. `gate-..` messages wait at the gate first.
 #[inbox_handler(consumer = "billing")]
 async fn charge(
     order: OrderPlaced,
@@ -34,14 +34,14 @@ async fn charge(
     Ok(())
 }
 
-/// One worker behind a proxy, which has done enough to have everything prepared.
+/// One worker behind a proxy, warmed up so that all statements are prepared.
 struct Scene {
     sandbox: Sandbox<Postgres>,
     broker: MemoryBroker,
     gate: Gate,
     trips: RoundTrips,
     running: Running,
-    /// PostgreSQL 13 lacks one of the settings that a worker makes.
+    /// PostgreSQL 13 lacks one of the settings that a worker applies.
     is_13: bool,
     _tap: Tap,
 }
@@ -66,7 +66,7 @@ impl Scene {
             .state(gate.clone())
             .concurrency(1)
             .prefetch(500)
-            // What asks for parked messages has a connection of its own, and is not counted here.
+            // Polling for parked messages uses another connection, and must not be counted.
             .poll_interval(Duration::from_secs(60 * 60))
             .messages_per_transaction(messages_per_transaction)
             .report_interval(None)
@@ -83,7 +83,7 @@ impl Scene {
             is_13,
             _tap: tap,
         };
-        // At its start it polls before and after it corrects dates, and its pool looks at the connection behind it.
+        // At startup, the inbox polls before and after correcting timestamps. Then the pool pings that connection.
         eventually("parked messages were asked for", || async {
             let trips = scene.trips.seen();
             let asked = (0..trips.len())
@@ -92,7 +92,7 @@ impl Scene {
             asked.is_some_and(|asked| trips[asked..].iter().any(|trip| trip.asked.is_empty()))
         })
         .await;
-        // The driver prepares each statement where it is first run, also the one for duplicates.
+        // The driver prepares each statement on first use, so the warm-up includes a duplicate.
         for _ in 0..2 {
             scene.publish(["warm"]);
             scene.asked().await;
@@ -106,7 +106,7 @@ impl Scene {
         }
     }
 
-    /// What was asked until everything is acked and the worker idle, but for the clean-up of its session, which is the last.
+    /// Returns the round trips until all messages are acked and the worker is idle, except the final session cleanup.
     async fn asked(&self) -> Vec<RoundTrip> {
         all_acked(&self.broker).await;
         eventually("the worker has cleaned up its session", || async {
@@ -117,7 +117,7 @@ impl Scene {
         })
         .await;
         let mut trips = self.trips.take();
-        // Advisory locks are freed here and by each claim.
+        // Advisory locks are released here and by each claim.
         assert_eq!(
             trips.pop().unwrap().statements,
             CLEAN_UP - usize::from(self.is_13)
@@ -125,8 +125,7 @@ impl Scene {
         trips
     }
 
-    /// What is asked while these lie before the worker, from the moment on at which the handler of the message before
-    /// them goes on.
+    /// Queues these messages behind a blocked one, and returns the round trips from the moment that it is released.
     async fn under_backlog(&self, ids: Vec<String>) -> Vec<RoundTrip> {
         let before = self.broker.queue_state("orders").outstanding;
         assert_eq!(before, 0);
@@ -168,25 +167,25 @@ fn statements(trips: &[RoundTrip]) -> Vec<usize> {
     trips.iter().map(|trip| trip.statements).collect()
 }
 
-/// What an idle worker takes back of what a handler may have left on its session.
+/// The statements with which an idle worker resets its session.
 const CLEAN_UP: usize = 8;
-/// BEGIN and two time limits, the claim, and what is known of its message.
+/// BEGIN, two timeouts, the claim, and the query for the message's state.
 const CLAIM_WHEN_CLEAN: usize = 5;
-/// The same behind another message, whose leftovers are taken back first.
+/// The same after another message, which requires a session reset first.
 const CLAIM: usize = 10;
-/// The lock timeout of several claims ends in a statement of its own, and so do two settings that one claim makes itself.
+/// A group also needs separate statements to end the lock timeout, and for two settings that a single claim includes.
 const CLAIMS: usize = 13;
 /// Role, fence, COMMIT.
 const COMMIT: usize = 3;
-/// Each of the handler's own.
+/// One of the handler's statements.
 const OWN: usize = 1;
 
-/// How many messages a claim, or a commit, of several is for.
+/// Returns the number of messages that a claim or a commit covers.
 fn members(trip: &RoundTrip, of: &str) -> usize {
     let text = trip.asked.concat();
     let several = text.split_once(&format!("EXECUTE inbox_{of}_many_"));
     several.map_or(1, |(_, parameters)| {
-        // The first array of a commit holds places, which have commas of their own.
+        // A commit's first array holds row locations, which contain commas.
         let array = parameters.split('}').next().unwrap();
         array.matches('"').count() / 2
     })
@@ -213,7 +212,7 @@ async fn a_message_under_backlog_costs_one_round_trip_and_thirteen_statements() 
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
     let mut expected = [OWN, OWN, COMMIT + CLAIM].repeat(51);
-    // Nothing follows on the last one.
+    // The last commit has no next claim.
     expected[51 * 3 - 1] = COMMIT;
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(52).await;
@@ -222,7 +221,7 @@ async fn a_message_under_backlog_costs_one_round_trip_and_thirteen_statements() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixteen_statements() {
     let scene = Scene::with(16).await;
-    // What several claims need is prepared with the first of them.
+    // The statements for groups are prepared on first use.
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
     let _ = scene.under_backlog(warm).await;
     let trips = scene.under_backlog(ids(200)).await;
@@ -266,7 +265,7 @@ async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
     for id in ids(10) {
         scene.publish([&id]);
         let trips = scene.asked().await;
-        // The claim; what is there, and ROLLBACK.
+        // The claim, and then a read of the existing row with the ROLLBACK.
         assert_eq!(
             statements(&trips),
             [CLAIM_WHEN_CLEAN, 2],
@@ -294,23 +293,23 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
         .filter(|trip| trip.says("EXECUTE inbox_claim_"))
         .map(|trip| members(trip, "claim"))
         .collect();
-    // Up to fifteen came with the new message before them, in its transaction, which was claimed before.
+    // Up to fifteen duplicates were already claimed in the transaction of the new message before them.
     let claimed = claims.iter().sum::<usize>();
     assert!((49..=64).contains(&claimed), "{}", listed(&trips));
     assert!(claims.iter().any(|members| *members > 1), "{claims:?}");
     assert!(skipped >= claims.len() - 1, "{}", listed(&trips));
-    // The new message's two statements, its commit (with a question for the duplicates beside it), and the rest.
+    // The new message's two statements, its commit (which also reads its group's duplicates), and the other claims.
     assert!(trips.len() <= 3 + 1 + claims.len(), "{}", listed(&trips));
     scene.end(66).await;
 }
 
-/// Nothing is kept of any message when the plans are made, and then, as in an outage, of very many.
+/// The tables are empty when the statements are planned, and then grow large, as they would in an outage.
 async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
     let scene = Scene::with(messages_per_transaction).await;
     let pool = &scene.sandbox.pool;
     let tables = ["inbox_attempts", "inbox_dead_letters", "inbox_messages"];
     for table in tables {
-        // Else the server would analyse it anew within the minute.
+        // Otherwise the server would analyze the table again within a minute.
         let as_empty =
             format!("ALTER TABLE {table} SET (autovacuum_enabled = off); ANALYZE {table}");
         Postgres::run(pool, &as_empty).await;
@@ -328,9 +327,9 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
         scene.publish((0..200).map(|n| format!("{round}-{n}")));
         all_acked(&scene.broker).await;
     };
-    // Some came with the indexes.
+    // Building the indexes already caused some scans.
     let scans = told("seq_scan").await;
-    // PostgreSQL 13 takes the index from the start.
+    // PostgreSQL 13 uses the index from the start.
     while !scene.is_13 && told("seq_scan").await == scans {
         work().await;
     }
@@ -361,13 +360,13 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
     })
     .await;
     let trips = scene.trips.take();
-    // Reset, the driver's count of transactions, the pool's own look at the connection.
+    // The reset, the driver's transaction count, and the pool's ping.
     assert_eq!(statements(&trips), [14, 1, 0], "{}", listed(&trips));
     scene.publish(["m-0"]);
     let mut trips = scene.asked().await;
-    // The driver may be new to the handler's statements on the pool's other connection.
+    // On the pool's other connection, the driver may have to prepare the handler's statements.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
-    // The pool's look again, a writable and clean session; with the claim come three PREPAREs and the end of an empty transaction.
+    // The pool's ping, the session setup, and the claim. The claim adds three PREPAREs and ends an empty transaction.
     let expected = [
         0,
         11 - usize::from(scene.is_13),
@@ -383,13 +382,14 @@ async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_nex
 mod slow {
     use super::*;
 
-    /// What is planned while there are few claims is run when there are many.
+    /// Plans that were made for a few claims are reused when there are many.
     #[tokio::test(flavor = "multi_thread")]
     async fn no_message_reads_all_claims() {
         for messages_per_transaction in [1, 16] {
             let scene = Scene::with(messages_per_transaction).await;
             let pool = &scene.sandbox.pool;
-            // New ones, and the same again as duplicates. The server analyses a table by itself when it has fifty rows.
+            // New messages, and then their duplicates. The server analyzes a table automatically once it has fifty
+            // rows.
             for later in [false, true] {
                 for _ in 0..2 {
                     let ids = ids(if later { 300 } else { 50 });

@@ -1,5 +1,5 @@
-//! What a handler does to its session ends with its message: neither the next message nor the pool's next user
-//! sees any of it, and what the pool itself has set on its sessions stays. Each database has settings of its own.
+//! A handler's changes to its session end with its message. Neither the next message nor the pool's next user sees
+//! them, and the pool's own settings are preserved.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ on_each_database! {
         script.play(&id, tx).await
     }
 
-    /// Does the script's work in a savepoint that it rolls back, and some in one that it keeps.
+    /// Runs the script in a savepoint that it rolls back, and does more work in one that it releases.
     #[inbox_handler(consumer = "billing")]
     async fn takes_back(
         order: OrderPlaced,
@@ -71,7 +71,7 @@ on_each_database! {
     }
 }
 
-/// How many connections of the pool nobody holds.
+/// Returns how many more connections the pool can hand out.
 fn free<Db: TestDatabase>(pool: &Pool<Db>) -> usize {
     let most = usize::try_from(pool.options().get_max_connections()).unwrap();
     let open = usize::try_from(pool.size()).unwrap();
@@ -104,7 +104,7 @@ macro_rules! pool_with {
     };
 }
 
-/// C17: the server takes the session of a handler that is idle in its transaction for too long. SQLite has no server.
+/// The server closes a session that is idle in its transaction for too long. SQLite has no server.
 async fn dropped_by_the_server<Db, H>(sandbox: &Sandbox<Db>, pool: &Pool<Db>, handler: H)
 where
     Db: TestDatabase + ScriptDatabase,
@@ -135,7 +135,7 @@ mod on_postgres {
     use sqlx::postgres::PgPoolOptions;
     use sqlx::{Connection as _, Postgres};
 
-    /// What a session looks like.
+    /// Queries that show a session's state.
     const LOOK: [&str; 15] = [
         "SHOW search_path",
         "SHOW synchronous_commit",
@@ -154,7 +154,7 @@ mod on_postgres {
         "SELECT count(*) FROM pg_listening_channels()",
     ];
 
-    /// What a handler can do to a session, given a schema `elsewhere`.
+    /// Statements that change a session's state. They need a schema named `elsewhere`.
     const HAVOC: [&str; 12] = [
         "SET search_path = elsewhere",
         "SET synchronous_commit = off",
@@ -183,7 +183,7 @@ mod on_postgres {
         LOOK.into_iter().map(run).collect()
     }
 
-    /// The same look at every connection of a pool, from outside the inbox.
+    /// Runs `LOOK` on every connection of a pool, outside the inbox.
     async fn look_at_pool(pool: &Pool<Postgres>) -> Vec<Vec<String>> {
         let mut looks = Vec::new();
         let mut connections = Vec::new();
@@ -210,7 +210,7 @@ mod on_postgres {
         looks
     }
 
-    /// Waits until the worker with this session, which has nothing else to do, has cleaned it up.
+    /// Waits until the idle worker has reset this session.
     async fn cleaned_up(sandbox: &Sandbox<Postgres>, pid: &str) {
         let sql = format!(
             "SELECT count(*) FROM pg_stat_activity \
@@ -222,8 +222,8 @@ mod on_postgres {
         .await;
     }
 
-    /// m-1 and m-4 look, m-2 wreaks havoc in between, and once more with a pause behind it; then the pool's next users
-    /// look. All see the same.
+    /// Asserts that the session looks the same to m-1, m-4, m-6 and the pool's next users, although m-2 and m-5
+    /// change it.
     async fn sees_nothing(
         sandbox: &Sandbox<Postgres>,
         pool: &Pool<Postgres>,
@@ -240,7 +240,7 @@ mod on_postgres {
             .always("m-5", havoc)
             .always("m-6", pid);
         let stage = Stage::start(pool, script, charge::handler(), |builder| builder).await;
-        // LISTEN ends with the commit of the next transaction: m-3 is there for it.
+        // LISTEN ends only when the next transaction commits, which is why m-3 is needed.
         for id in ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6"] {
             stage.deliver(id).await;
             assert_eq!(
@@ -271,7 +271,7 @@ mod on_postgres {
         for id in ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6"] {
             sandbox.assert_stored_once(id).await;
         }
-        // And it can write again.
+        // The pool's connections can write again.
         for _ in 0..2 {
             sqlx::query("CREATE TABLE IF NOT EXISTS public.mine ()")
                 .execute(pool)
@@ -347,7 +347,7 @@ mod on_postgres {
                     Ok(())
                 })
             })
-            // A setting that no part of the server knows survives only as an option of the connection.
+            // A custom setting survives the reset only if it is a connection option.
             .connect_with(options.options([("app.tenant", "home")]))
             .await
             .unwrap();
@@ -432,7 +432,7 @@ mod on_postgres {
             stage.publish(&format!("known-{number}"));
         }
         eventually("m-1 is acked", || async { stage.acks("m-1") == 1 }).await;
-        // Whoever waits for it gets it as soon as it is free.
+        // This blocks until the lock is released.
         sqlx::query("SELECT pg_advisory_xact_lock(7)")
             .execute(&sandbox.pool)
             .await
@@ -455,7 +455,7 @@ mod on_postgres {
         );
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
         stage.deliver("m-1").await;
-        // The handler's 20 s and the margin.
+        // The handler's 20-second timeout plus the margin.
         assert_eq!(stage.script.answers("m-1"), ["50s", "500ms"]);
         stage.stop().await;
     }
@@ -511,7 +511,7 @@ mod on_mysql {
     const IDLE_FOR_A_SECOND: &str =
         "SET /*M! idle_transaction_timeout */ /*!80000 wait_timeout */ = 1";
 
-    /// What a session looks like to a handler and to other users of the pool.
+    /// Queries that show a session's state.
     const LOOK: [&str; 17] = [
         "SELECT @@sql_mode",
         "SELECT @@time_zone",
@@ -534,7 +534,7 @@ mod on_mysql {
          @@block_encryption_mode */)",
     ];
 
-    /// What a handler can do to a session.
+    /// Statements that change a session's state.
     const HAVOC: [&str; 16] = [
         "SET SESSION sql_mode = 'ANSI_QUOTES'",
         "SET SESSION time_zone = '+05:00'",
@@ -556,7 +556,7 @@ mod on_mysql {
          block_encryption_mode = 'aes-256-cbc' */",
     ];
 
-    /// The same look at every connection of a pool, from outside the inbox.
+    /// Runs `LOOK` on every connection of a pool, outside the inbox.
     async fn look_at_pool(pool: &Pool<MySql>) -> Vec<Vec<String>> {
         let mut looks = Vec::new();
         let mut connections = Vec::new();
@@ -587,7 +587,7 @@ mod on_mysql {
             .collect()
     }
 
-    /// m-1 and m-3 look, m-2 wreaks havoc in between; then the pool's next users look. All see the same.
+    /// Asserts that the session looks the same to m-1, m-3 and the pool's next users, although m-2 changes it.
     async fn sees_nothing(sandbox: &Sandbox<MySql>, pool: &Pool<MySql>) -> Vec<String> {
         let before = look_at_pool(pool).await;
         assert_eq!(before[0], before[1]);
@@ -642,7 +642,7 @@ mod on_mysql {
         assert_eq!((&*seen[2], &*seen[6], &*seen[7]), ("-03:00", "17", "0"));
     }
 
-    /// Looks before it writes.
+    /// Runs its script before it bills.
     #[inbox_handler(consumer = "billing")]
     async fn looks_first(
         order: OrderPlaced,
@@ -684,10 +684,10 @@ mod on_mysql {
         let lock = unique("kept");
         let script = Script::default()
             .always("m-1", [run(format!("DO GET_LOCK('{lock}', 1)"))])
-            // Its table cannot be altered until it is closed.
+            // An open `HANDLER` blocks changes to its table's schema.
             .always("m-2", [run("HANDLER ledger OPEN AS left_open")]);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
-        // Sooner than the worker gives its connection back.
+        // The lock must be free before the worker returns its connection.
         stage.deliver("m-1").await;
         let others = format!("SELECT GET_LOCK('{lock}', 2)");
         assert_eq!(MySql::number(&sandbox.pool, &others).await, 1);
@@ -697,7 +697,7 @@ mod on_mysql {
         stage.stop().await;
     }
 
-    /// Another database, or temporary tables: the next message gets another session.
+    /// After `USE` or a temporary table, the next message gets a new session.
     #[tokio::test(flavor = "multi_thread")]
     async fn what_cannot_be_taken_back_costs_the_session() {
         let scratch = "CREATE TEMPORARY TABLE scratch (id INT)";
@@ -707,7 +707,7 @@ mod on_mysql {
             ("CREATE TEMPORARY TABLE ledger_copy LIKE ledger", "SELECT 1"),
         ] {
             let sandbox = MySql::fresh(3).await;
-            // Otherwise MySQL refuses temporary tables in our transactions.
+            // Otherwise MySQL rejects temporary tables in XA transactions.
             let pool = pool_with!(
                 MySqlPoolOptions,
                 sandbox,
@@ -717,7 +717,7 @@ mod on_mysql {
             let script = Script::default()
                 .always("m-1", [id(), run(havoc)])
                 .always("m-2", [id(), run(then)])
-                // Also behind a failure.
+                // The same applies after a failure.
                 .once("m-3", [run(havoc), Step::Fail("once")])
                 .always("m-4", [id(), run(then)]);
             let stage = Stage::start(&pool, script, charge::handler(), |builder| builder).await;
@@ -741,7 +741,7 @@ mod on_mysql {
                       /*!80000 CONCAT(@@wait_timeout, ' ', @@max_execution_time DIV 1000) */";
         let script = Script::default()
             .always("m-1", [run(limits)])
-            // A time limit of the server works in a transaction of ours, whatever sets it.
+            // The server's idle timeout applies to the inbox's transaction, even if the handler sets it.
             .once(
                 "m-2",
                 [
@@ -752,7 +752,7 @@ mod on_mysql {
             );
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
         stage.deliver("m-1").await;
-        // The handler's 20 s and the margin.
+        // The handler's 20-second timeout plus the margin.
         assert_eq!(stage.script.answers("m-1"), ["50 50"]);
         stage.deliver("m-2").await;
         assert_eq!(stage.script.runs("m-2"), 2);
@@ -817,7 +817,7 @@ mod on_sqlite {
                 let value: String = sqlx::query_scalar(sql).fetch_one(&mut *conn).await.unwrap();
                 assert_eq!(value, expected, "{sql}");
             }
-            // No hook refuses what its new user commits.
+            // No leftover hook rejects the next user's commit.
             let sql = format!("INSERT INTO accounts (id, balance) VALUES ('new-{number}', 0)");
             sqlx::raw_sql(AssertSqlSafe(sql))
                 .execute(&mut *conn)

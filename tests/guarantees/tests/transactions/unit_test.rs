@@ -1,4 +1,4 @@
-//! A handler is still a function: a unit test calls it.
+//! A handler is still a function that a unit test can call.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,7 +27,7 @@ on_each_database! {
         Ok(())
     }
 
-    /// Everything that a handler can be given.
+    /// Takes every kind of argument.
     #[inbox_handler(consumer = "all-of-it", max_attempts = 3)]
     #[allow(clippy::too_many_arguments)]
     async fn take_everything(
@@ -60,7 +60,7 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_called_by_hand_works_in_a_transaction_that_is_rolled_back_on_drop() {
-        // One connection: the next transaction gets the same one.
+        // With one connection, the next transaction must reuse it.
         let sandbox = Db::fresh(1).await;
         for _ in 0..3 {
             let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
@@ -120,7 +120,7 @@ on_each_database! {
     }
 }
 
-/// An extractor of one's own, tested without a broker and without a database.
+/// A custom extractor can be tested without a broker or a database.
 #[test]
 fn an_extractor_of_ones_own_is_testable_by_hand() {
     struct Tenant(String);

@@ -1,4 +1,4 @@
-//! What holds on one server or version by itself, and on another only with care. `tests/run --all` has both.
+//! Behavior that needs special handling on some server versions. `tests/run --all` runs these on several versions.
 
 use std::time::Duration;
 
@@ -39,13 +39,14 @@ async fn a_statement_that_outlasts_its_handler_is_ended_and_counted_on_postgres(
     .await;
     stage.deliver("m-1").await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-    // It needs the account that m-1 had locked.
+    // m-2 needs the account that m-1 had locked.
     stage.deliver("m-2").await;
     sandbox.assert_stored_exactly(["m-2".to_owned()]).await;
     stage.stop().await;
 }
 
-/// MySQL has not cached the password of a new account, as after a restart, and keeps some settings for administrators.
+/// MySQL has no cached password for a new account, as after a restart, and only administrators can change some
+/// settings.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_account_that_can_only_read_and_write_rows_is_enough_on_mysql() {
     let sandbox = MySql::fresh(2).await;
@@ -56,7 +57,7 @@ async fn a_new_account_that_can_only_read_and_write_rows_is_enough_on_mysql() {
     MySql::run(&sandbox.pool, &create).await;
     let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
     let pool = mysql_pool(options.username(&user).password("secret"), 4).await;
-    // Without its locks, the session can only be found in the list of processes.
+    // Without its locks, the session can be found only in the process list.
     let script =
         Script::default().once("m-1", ["DO RELEASE_ALL_LOCKS()", "DO SLEEP(600)"].map(run));
     let stage = Stage::start(&pool, script, mysql::charge::handler(), |builder| builder).await;
@@ -65,7 +66,7 @@ async fn a_new_account_that_can_only_read_and_write_rows_is_enough_on_mysql() {
     stage.stop().await;
 }
 
-/// MySQL 9 cannot show `information_schema.PROCESSLIST` meanwhile.
+/// MySQL 9 cannot read `information_schema.PROCESSLIST` while such a statement runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql() {
     let sandbox = MySql::fresh(6).await;
@@ -98,7 +99,8 @@ async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql
     sandbox.assert_stored_once("m-1").await;
 }
 
-/// A scan would wait for that claim. Both servers like one for most of a table, and MySQL for a whole batch of keys.
+/// A table scan would block on the open claim. Both servers prefer a scan if most rows match, and MySQL also does for a
+/// full batch of keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_in_work_does_not_hold_up_the_purge_on_mysql() {
     for expired in [6_000, 30] {

@@ -1,4 +1,4 @@
-//! Webhooks that the senders' own libraries have signed (`tests/senders`), each sent twice.
+//! Webhooks signed by the senders' own libraries (`tests/senders`). Each is sent twice.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use sqlx::Postgres;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-/// Standard Webhooks decodes it; the others take it as it is.
+/// Standard Webhooks decodes this secret. The other schemes use it verbatim.
 const SECRET: &str = "whsec_b25seSBmb3IgdGhlIHRlc3RzIG9mIHNlbmRlcnM/Pz8=";
 
 const INSTALL: &str = "`tests/run --all` installs node and the libraries of tests/senders";

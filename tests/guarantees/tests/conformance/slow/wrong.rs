@@ -1,4 +1,4 @@
-//! Adapters that are wrong in one way each: the suite catches them, and says where.
+//! Adapters with one fault each. The suite must catch the fault and describe it.
 
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
@@ -22,7 +22,7 @@ use crate::webhooks::Webhooks;
 const QUEUE: &str = "orders";
 const LEASE: Duration = Duration::from_millis(300);
 
-/// The in-memory broker behind a faulty adapter, with a patience of so many seconds.
+/// The in-memory broker behind a faulty adapter, with a timeout of `SECONDS`.
 struct Wrong<const SECONDS: u64> {
     broker: MemoryBroker,
     window: bool,
@@ -124,7 +124,7 @@ impl Source for WrongSource {
         };
         let Assignment { deliveries, settle } = self.source.open(prefetch).await?;
         if self.fault == Fault::NeverReclaims {
-            // The broker goes on believing that somebody works on what was delivered.
+            // The broker continues to treat the deliveries as in flight.
             std::mem::forget(Arc::clone(&settle));
         }
         let shared = Arc::new(Shared {
@@ -151,7 +151,7 @@ struct Shared {
     settle: Arc<dyn Settle>,
     /// The tokens that are unsettled.
     known: Mutex<HashSet<u64>>,
-    /// The broker's tokens by the adapter's own.
+    /// Maps the adapter's tokens to the broker's.
     renamed: Mutex<HashMap<u64, u64>>,
     tokens: AtomicU64,
     deliveries: AtomicU64,
@@ -297,7 +297,7 @@ impl Settle for Shared {
     }
 }
 
-/// The case passes without the fault, and fails with it in these words.
+/// Checks that the case passes without the fault, and that with it the case fails with the text `says`.
 fn catches<R: Rig>(case: Case, fault: Fault, says: &str) -> Result<(), String> {
     let [right, wrong] = [Fault::Nothing, fault].map(|fault| {
         FAULT.set(fault);
@@ -310,14 +310,14 @@ fn catches<R: Rig>(case: Case, fault: Fault, says: &str) -> Result<(), String> {
     }
 }
 
-/// Most faults show only when the patience runs out, so a short one is tried first. A slow machine needs the long one.
+/// Most faults show only as a timeout, so this tries a short one first. A slow machine needs the long one.
 fn assert_caught<Short: Rig, Long: Rig>(case: Case, fault: Fault, says: &str) {
     catches::<Short>(case, fault, says)
         .or_else(|_| catches::<Long>(case, fault, says))
         .unwrap();
 }
 
-/// One test per fault: the cases that catch it, and what they say.
+/// Declares one test per fault, with the cases that catch it and their expected messages.
 macro_rules! caught {
     ($short:ty, $long:ty; $($name:ident: $fault:ident by $($case:ident $says:literal),+;)+) => {
         $(

@@ -1,5 +1,5 @@
-//! With acks after a flush, commits wait for the disk in groups, and still no message is acked whose effect a crash of
-//! the server can take back. MariaDB and SQLite flush with every commit.
+//! With acks after a flush, commits share a disk flush, but a server crash never loses the effect of an acked message.
+//! This applies only to PostgreSQL, because MariaDB and SQLite flush with every commit.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, mpsc};
@@ -33,7 +33,7 @@ fn id(number: usize) -> String {
     format!("m-{number}")
 }
 
-/// A server that writes its log only when somebody waits for it.
+/// Starts a server that writes its log only when a session waits for it.
 async fn lazy_server() -> (OwnServer, Sandbox<Postgres>) {
     let server = OwnServer::start("postgres");
     let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
@@ -50,7 +50,7 @@ async fn lazy_server() -> (OwnServer, Sandbox<Postgres>) {
     (server, sandbox)
 }
 
-/// Gives up soon while the server is away.
+/// Returns a pool that fails quickly while the server is down.
 fn impatient_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
     let options: PgConnectOptions = sandbox.url.parse().unwrap();
     PgPoolOptions::new()
@@ -59,7 +59,7 @@ fn impatient_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
         .connect_lazy_with(options)
 }
 
-/// Two workers that ack after a flush.
+/// Starts two workers that ack after a flush.
 async fn start(sandbox: &Sandbox<Postgres>, broker: &MemoryBroker, script: Script) -> Running {
     let inbox = Inbox::builder(impatient_pool(sandbox))
         .report_interval(None) // A report would flush the log.
@@ -94,7 +94,7 @@ async fn a_crash_of_the_server_takes_back_no_effect_of_a_message_that_was_acked(
     let running = start(&sandbox, &broker, Script::default()).await;
     let mut published = 0;
     for round in 1..=2 {
-        // Far more than fit between two flushes, some of them twice.
+        // Far more messages than fit between two flushes, including some duplicates.
         for number in published..published + 600 {
             let copies = if number % 7 == 0 { 2 } else { 1 };
             broker.publish_copies("orders", order(&id(number)), copies);
@@ -139,7 +139,7 @@ async fn the_last_message_does_not_wait_for_another_to_be_durable() {
     running.stop().await;
 }
 
-/// How often a session is lost at most.
+/// The maximum number of lost sessions.
 const ROUNDS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,7 +147,7 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
     let sandbox = Postgres::fresh(4).await;
     let claims = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
     let seen = Arc::clone(&claims);
-    // The tenth of each round ends its own session, with commits before it that are not flushed yet.
+    // The tenth message of each round kills its session while earlier commits are still unflushed.
     let script = (0..ROUNDS).fold(Script::default(), |script, round| {
         script.once(
             &id(round * 20 + 9),
@@ -169,7 +169,7 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
             })
     })
     .await;
-    // On a busy machine the time limit of a flush can pass just before the tenth.
+    // On a busy machine, a timed flush can happen just before the tenth message, so this may take several rounds.
     let mut is_one_looked_up_again = false;
     for round in 0..ROUNDS {
         let numbers = round * 20..(round + 1) * 20;
@@ -196,7 +196,7 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
     );
 }
 
-/// The lost transactions' numbers are given again: the one of a copy can be the one of our own, which left nothing.
+/// After a crash, the server reuses lost transaction ids. A copy's claim can then have the id of our lost attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplicate() {
     const OWN_NUMBER: &str = "SELECT pg_current_xact_id()";
@@ -206,7 +206,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
         let lost = [run(OWN_NUMBER), run("SELECT pg_sleep(60)")];
         script.once(&id(round), lost)
     });
-    // Holds the second attempt of each message back until the copy is processed.
+    // Blocks the second attempt of each message until its copy is processed.
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
     let inbox = Inbox::builder(impatient_pool(&sandbox))
@@ -259,7 +259,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
         all_acked(&broker).await;
         assert_eq!(script.runs(&id), 1);
         assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
-        // Otherwise the server had written what it was to lose.
+        // Otherwise the server had already persisted the transaction id, and another round is needed.
         if is_given_again {
             break;
         }

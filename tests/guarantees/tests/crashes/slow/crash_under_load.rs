@@ -1,5 +1,5 @@
-//! Processes that are killed again and again while they have many messages in their hands, several of them in one
-//! transaction where the way of dispatch has that: each message has its effect once.
+//! Each message takes effect once, although processes are repeatedly killed with many messages in flight. Depending on
+//! the dispatch mode, several of them share a transaction.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 /// How often two processes are started and killed.
 const ROUNDS: usize = 10;
 
-/// Messages published before each round; every fourth comes twice.
+/// The number of messages per round. Every fourth is sent twice.
 const MESSAGES: usize = 30;
 
-/// A process that has committed so many is killed at the latest. One of the two gets there: they have 30 or more.
+/// A process is killed after at most this many commits. With 30 or more messages, one of the two gets that far.
 const COMMITS: usize = 12;
 
-/// What both processes said in all rounds, as far as it was read.
+/// The output read from each process in all rounds.
 type Said = Vec<Vec<String>>;
 
 async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
@@ -37,7 +37,7 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
     let mut random = fastrand::Rng::with_seed(42);
     let mut all_said = Said::new();
     for round in 0..ROUNDS {
-        // Nobody consumes now: they wait together.
+        // No consumer is running, so these form a backlog.
         join_all((0..MESSAGES + MESSAGES.div_ceil(4)).map(|number| {
             let original = if number < MESSAGES {
                 number
@@ -67,7 +67,7 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
     last.stop().await;
     assert_eq!(queue.left().await, 0, "every delivery is acked");
 
-    // Whoever is in work time and again when its process is killed cannot be told from one that kills it.
+    // A message that is in flight during many kills is indistinguishable from one that causes them.
     let suspects = sandbox.dead_letter_texts().await;
     assert!(
         suspects.len() < 5
@@ -88,11 +88,11 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
     (sandbox, all_said)
 }
 
-/// How many transactions committed several messages, as the database or what the processes said tells.
+/// Counts the transactions that committed several messages, using the database or the processes' output.
 trait Shared: TestDatabase {
     async fn shared(sandbox: &Sandbox<Self>, said: &Said) -> i64;
 
-    /// So many prove something.
+    /// The minimum for a meaningful test.
     const ENOUGH: i64 = 10;
 }
 
@@ -112,11 +112,11 @@ impl Shared for MySql {
 }
 
 impl Shared for Sqlite {
-    // What was delivered before goes alone, so the last rounds share little.
+    // Redeliveries run alone, so the last rounds share few transactions.
     const ENOUGH: i64 = 1;
 
     async fn shared(_sandbox: &Sandbox<Self>, said: &Said) -> i64 {
-        // With one worker, what comes before a commit twice in a row has that commit in common.
+        // With one worker, two consecutive `BeforeCommit` fail points belong to the same commit.
         let is_before_commit = |line: &String| line.starts_with("step 4 ");
         let together =
             |said: &&Vec<String>| said.windows(2).any(|two| two.iter().all(is_before_commit));

@@ -1,5 +1,4 @@
-//! While the database is away nothing is acked, nothing is counted, and afterwards everything is processed once
-//! (case C19).
+//! During a database outage, nothing is acked and no attempt is counted. Afterward, each message is processed once.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -24,13 +23,13 @@ use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
 
 const MESSAGES: usize = 10;
 
-/// When each message was committed first.
+/// The time of each message's first commit.
 type Commits = Arc<Mutex<HashMap<String, Instant>>>;
 
 /// No handler returns while a test holds its write lock.
 type Brake = Arc<tokio::sync::RwLock<()>>;
 
-/// An inbox whose settles and commits are recorded.
+/// Builds an inbox that records its settles and commits.
 async fn inbox<H: Handler>(
     database: &OwnDatabase<H::Db>,
     source: impl Source,
@@ -48,7 +47,7 @@ where
         .state(brake)
         .concurrency(workers::<H::Db>(2))
         .prefetch(MESSAGES)
-        // Shorter than the outage: SQLite's lock is not only waited for.
+        // Shorter than the outage, so that waits for SQLite's lock also time out.
         .claim_timeout(Duration::from_secs(1))
         .on_fail_point({
             let commits = Arc::clone(&commits);
@@ -69,7 +68,7 @@ async fn all_are_acked(record: &Record) {
     eventually("all is acked", || async { record.acks().len() >= MESSAGES }).await;
 }
 
-/// All messages are acked, each after its commit, none with a failure or more than one effect.
+/// Asserts that each message was acked after its commit, took effect once, and has no recorded failure.
 async fn assert_processed_once<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     prefix: &str,
@@ -79,7 +78,7 @@ async fn assert_processed_once<Db: TestDatabase>(
     all_are_acked(record).await;
     let commits = commits.lock().unwrap().clone();
     for (id, acked) in record.acks() {
-        // A commit whose answer was lost is not in the list: its ack follows a claim that found it.
+        // An in-doubt commit is not in the list. Its ack follows a lookup of the claim.
         if let Some(committed) = commits.get(&id) {
             assert!(*committed < acked, "{id} was acked before its commit");
         }
@@ -92,7 +91,7 @@ async fn assert_processed_once<Db: TestDatabase>(
     assert!(sandbox.dead_letters().await.is_empty());
 }
 
-/// Waits with the outage going on; nothing may be acked in it.
+/// Asserts that nothing is acked while the outage lasts.
 async fn no_ack_during_the_outage(records: &[&Record]) {
     // An ack whose commit came before the outage may still be on its way.
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -123,12 +122,12 @@ on_each_database! {
         Attempt(attempt): Attempt,
         State(brake): State<Brake>,
     ) -> Result<(), HandlerError> {
-        // A count that the success forgets again would have been one all the same.
+        // Checks here, because a success deletes the count of attempts.
         if attempt != 1 {
             return Err(HandlerError::reject("the outage was counted"));
         }
         bill!(Db, order, id, tx);
-        // Some are in work whenever the outage comes.
+        // Ensures that some messages are in flight when the outage starts.
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(brake.read().await);
         Ok(())
@@ -194,15 +193,15 @@ on_each_database! {
     }
 }
 
-/// A server that can be made to let no COMMIT end.
+/// A server whose COMMITs can be blocked.
 trait Stalling: Hosted {
-    /// Answers the session that must stay open for it.
+    /// Blocks all COMMITs, and returns a session that must stay open to keep them blocked.
     fn stall(database: &OwnDatabase<Self>) -> impl Future<Output = PoolConnection<Self>> + Send;
 
-    /// Ends that, after a crash.
+    /// Unblocks COMMITs after a crash.
     fn go_on(database: &OwnDatabase<Self>) -> impl Future<Output = ()> + Send;
 
-    /// How many sessions wait for the end of their COMMIT.
+    /// A query that counts the sessions blocked in COMMIT.
     const STALLED: &str;
 }
 
@@ -236,7 +235,7 @@ impl Stalling for MySql {
         let stall = if database.sandbox.is_mariadb().await {
             "BACKUP STAGE START; BACKUP STAGE BLOCK_COMMIT"
         } else {
-            // Commits wait for a replica, and there is none.
+            // Commits wait for a replica that does not exist.
             "INSTALL PLUGIN rpl_semi_sync_source SONAME 'semisync_source.so'; \
              SET GLOBAL rpl_semi_sync_source_timeout = 600000, GLOBAL rpl_semi_sync_source_enabled = ON"
         };
@@ -244,14 +243,14 @@ impl Stalling for MySql {
         conn
     }
 
-    // It ended with the server.
+    // The crash already ended the stall.
     async fn go_on(_database: &OwnDatabase<Self>) {}
 
     const STALLED: &str =
         "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'XA COMMIT%'";
 }
 
-/// In the middle of handlers, or of commits whose outcome nobody knows then.
+/// Crashes the server during handlers, or during commits, which leaves them in doubt.
 async fn crashes<H: Handler>(handler: H, under_commits: bool)
 where
     H::Db: Stalling,
@@ -313,7 +312,7 @@ async fn a_server_that_crashes_under_a_commit_costs_no_message_and_no_attempt_on
     crashes(mysql::charge::handler(), true).await;
 }
 
-/// SQLite has no server that could crash under its sessions; what fails in the middle of the work is its disk.
+/// SQLite has no server that could crash, so its disk fails instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_takes_no_more_in_the_middle_of_the_work_costs_no_message_and_no_attempt() {
     let sandbox = Sqlite::fresh(3).await;
@@ -335,7 +334,7 @@ async fn a_disk_that_takes_no_more_in_the_middle_of_the_work_costs_no_message_an
     }
     consumer.until_many("step 6 ", 2).await;
     consumer.let_files_grow(false);
-    // An ack whose commit came before may still be on its way.
+    // An ack for an earlier commit may still be on its way.
     consumer.says_within(Duration::from_millis(500)).await;
     let said = consumer.says_within(Duration::from_secs(4)).await;
     let went_on = said.iter().any(|line| line.starts_with("entered "));

@@ -1,5 +1,4 @@
-//! After an outage of the database or of the broker the work goes on by itself, and meanwhile everybody can see why it does
-//! not (case C51).
+//! Processing resumes automatically after a database or broker outage, and the monitor reports the cause meanwhile.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +16,10 @@ use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Monitor, Tx, 
 use sqlx::Pool;
 use tokio::sync::Barrier;
 
-/// Long enough for the tries at a connection to be as far apart as they get, 5 s.
+/// Long enough for the reconnect backoff to reach its maximum of 5 seconds.
 const OUTAGE: Duration = Duration::from_secs(12);
 
-/// Within this time after its return something has to be processed again.
+/// How soon processing must resume after the outage.
 const RESUMED: Duration = Duration::from_secs(10);
 
 /// An inbox under a steady load.
@@ -69,7 +68,7 @@ impl Shop {
         }
     }
 
-    /// Everything is in the ledger, and all is well.
+    /// Waits until all messages are in the ledger and the inbox is healthy.
     async fn has_recovered<Db: TestDatabase>(&self, sandbox: &Sandbox<Db>) {
         let all = i64::try_from(self.next).unwrap();
         eventually("all is booked", || async {
@@ -79,7 +78,7 @@ impl Shop {
         eventually("all is well", || async { self.monitor.health().is_ready() }).await;
     }
 
-    /// Something is processed again, soon.
+    /// Asserts that processing resumes within `RESUMED`.
     async fn resumes(&self, before: u64) {
         let back = Instant::now();
         eventually("work resumes", || async {
@@ -137,7 +136,7 @@ on_each_database! {
     }
 }
 
-/// The rest of the story of one shop, whose broker stops and comes back when all others are ready for it too.
+/// Runs one shop through a broker outage. The barrier synchronizes the outage with the other shops.
 async fn without_the_broker<H: Handler>(handler: H, broker: &OwnServer, all: &Barrier)
 where
     H::Db: TestDatabase,
@@ -170,7 +169,7 @@ where
     shop.close(&sandbox).await;
 }
 
-/// One broker, which is slow to start, for the inboxes of all databases.
+/// All databases share one broker, because it is slow to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn work_resumes_by_itself_after_the_broker_was_away() {
     let broker = tokio::task::block_in_place(|| OwnServer::start("rabbitmq"));

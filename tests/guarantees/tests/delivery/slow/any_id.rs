@@ -1,4 +1,4 @@
-//! An id is data and nothing else, whatever stands in it: it is stored as it is, and it is that message's alone.
+//! Ids are opaque: any id is stored unchanged, and never matches a different id.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
 
-/// The longest id that is documented.
+/// The documented maximum length of an id.
 const LONGEST: usize = 255;
 
-/// What means something to a server, a driver or a parser on the way.
+/// Strings that have a special meaning to a server, a driver or a parser.
 const POINTED: &[&str] = &[
     "'",
     "''",
@@ -64,12 +64,12 @@ const POINTED: &[&str] = &[
     "a",
 ];
 
-/// Ids of all lengths, many of them next to one another: in another case, with a blank more, cut, or in reverse.
+/// Generates ids of all lengths, including near misses: another case, an extra space, truncated or reversed.
 fn ids(seed: u64) -> BTreeSet<String> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut ids = BTreeSet::new();
     for n in 0..150 {
-        // Every third is as long as an id may be, whatever its characters take.
+        // Every third id has the maximum length in bytes.
         let length = if n % 3 == 0 {
             LONGEST
         } else {

@@ -1,4 +1,4 @@
-//! Tables that somebody made by hand: refused in one sentence if the promise does not hold on them, else accepted.
+//! Handwritten tables are rejected with a single problem if they would break the guarantee, and accepted otherwise.
 
 use inbox_guarantees::{
     DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
@@ -12,18 +12,18 @@ use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
 
 use Change::{Edit, EditAll, Then};
 
-/// How tables differ from the published ones.
+/// A difference from the published schema.
 #[derive(Debug, Clone, Copy)]
 enum Change {
-    /// The first place at which the published SQL has the one text has the other.
+    /// Replaces the first occurrence of a text in the published SQL.
     Edit(&'static str, &'static str),
-    /// The same at every place.
+    /// Replaces every occurrence.
     EditAll(&'static str, &'static str),
-    /// Run after the published SQL; `CLAIMS` stands for the table of claims.
+    /// Runs after the published SQL. `CLAIMS` stands for the claims table.
     Then(&'static str),
 }
 
-/// Changes, and what the one problem that they cause says.
+/// A list of changes, and a fragment of the one problem that they cause.
 type Case = (&'static [Change], &'static str);
 
 const KEY: &str = "PRIMARY KEY (message_id, consumer_name)";
@@ -108,7 +108,7 @@ impl ByHand for Postgres {
         Edit("now()", "CURRENT_TIMESTAMP"),
         Edit("bigint GENERATED ALWAYS AS IDENTITY", "bigserial"),
         PARTIAL_KEY,
-        // It does not apply to the table's owner.
+        // Row-level security does not apply to the table's owner.
         Then("ALTER TABLE inbox_attempts ENABLE ROW LEVEL SECURITY"),
         SECURED,
         Then("CREATE POLICY p ON CLAIMS USING (true); CREATE POLICY q ON CLAIMS USING (false)"),
@@ -121,7 +121,7 @@ impl ByHand for MySql {
     const REFUSED: &[Case] = &[
         (&[Edit(KEY, "PRIMARY KEY (message_id(20), consumer_name)")], "message_id(20)"),
         (&[Edit("VARBINARY(255)", "VARCHAR(255) COLLATE utf8mb4_general_ci")], "collation utf8mb4_general_ci"),
-        // It ignores spaces at the end.
+        // This collation ignores trailing spaces.
         (&[Edit("VARBINARY(255)", "VARCHAR(255)")], "collation utf8mb4_bin"),
         (&[Edit("VARBINARY(255)", "BINARY(255)")], "type binary(255)"),
         (&[Edit("VARBINARY(255)", "VARBINARY(36)")], "make it VARBINARY(255)"),
@@ -152,7 +152,7 @@ impl ByHand for Sqlite {
         (&[Edit(KEY, "PRIMARY KEY (message_id COLLATE NOCASE, consumer_name)")], "message_id COLLATE NOCASE"),
         (&[Then("CREATE UNIQUE INDEX k ON CLAIMS (lower(message_id), consumer_name)")], "an expression"),
         (&[Edit("payload_hash BLOB", "payload_hash BLOB UNIQUE ON CONFLICT REPLACE")], "is on (payload_hash)"),
-        // It would store "01" as 1.
+        // This type would store "01" as 1.
         (&[Edit("message_id TEXT", "message_id STRING")], "type STRING"),
         (&[Edit("'now'", "'now', 'localtime'")], "localtime"),
         (&[Edit("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT PRIMARY KEY")], "id that does not auto-increment"),
@@ -160,7 +160,7 @@ impl ByHand for Sqlite {
     const HARMLESS: &[Change] = &[
         Edit("message_id TEXT", "n INTEGER PRIMARY KEY, MESSAGE_ID VARCHAR(1)"),
         Edit("TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))", "DATETIME DEFAULT CURRENT_TIMESTAMP"),
-        // The claim's own ON CONFLICT comes first.
+        // The claim's own ON CONFLICT clause takes precedence.
         Edit("(consumer_name, message_id)", "(consumer_name, message_id) ON CONFLICT REPLACE"),
         PARTIAL_KEY,
     ];
@@ -175,7 +175,7 @@ fn published(folder: &str) -> String {
     let sql = std::fs::read_to_string(file).unwrap();
     let lines = sql.lines().filter(|line| !line.starts_with("--"));
     let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
-    // Such a table could not be without its key.
+    // Some cases remove the primary key, which such a table requires.
     words.join(" ").replace(" WITHOUT ROWID", "")
 }
 
@@ -210,7 +210,7 @@ on_each_database! {
         Inbox::builder(pool.clone()).source("orders", broker.queue("orders")).register(charge::handler()).build().await
     }
 
-    /// Fails with all problems, unless there is one and it says this.
+    /// Returns all problems as an error, unless there is exactly one and it contains `says`.
     pub(super) async fn refusal(pool: &Pool<Db>, says: &str) -> Result<(), Vec<String>> {
         let refused = build(pool, &MemoryBroker::new()).await.err();
         match refused.as_ref().map_or(&[][..], BuildError::problems) {

@@ -1,4 +1,4 @@
-//! A database that crashes and a network that fails lose nothing and change no order.
+//! Database crashes and network failures neither lose nor reorder messages.
 
 use inbox_guarantees::outage::{Host, Hosted};
 use inbox_guarantees::proxy::Proxied as _;
@@ -17,7 +17,7 @@ async fn on_its_own_server<Db: Hosted>() -> (OwnServer, Scene<Db>) {
     (server, Scene::on(sandbox))
 }
 
-/// At the crash some messages are done, one is in work, some were just acked, and more come during the outage.
+/// At the crash, some messages are done, one is running and some were just acked. More arrive during the outage.
 async fn survives_a_crash<Db: TestDatabase>(
     server: &OwnServer,
     scene: &Scene<Db>,
@@ -68,7 +68,7 @@ on_each_server! {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_loses_nothing_that_was_acked_after_a_flush() {
     let (server, scene) = on_its_own_server::<Postgres>().await;
-    // It writes its log only when somebody waits for it.
+    // Makes the server write its log only when a session waits for it.
     let admin = PgPool::connect_lazy(&server.url("POSTGRES_ADMIN_URL")).unwrap();
     Postgres::run(&admin, "ALTER SYSTEM SET wal_writer_delay = '10s'").await;
     Postgres::run(&admin, "SELECT pg_reload_conf()").await;
