@@ -155,7 +155,7 @@ impl JetStreamSource {
         self
     }
 
-    id_options!("a CloudEvent's `source` and `id`, the header `Nats-Msg-Id`.");
+    id_options!("a CloudEvent's `source` and `id`, then the header `Nats-Msg-Id`.");
 
     /// Disables the automatic extension of `ack_wait` for messages in flight.
     ///

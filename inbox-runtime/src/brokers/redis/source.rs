@@ -169,7 +169,7 @@ impl RedisSource {
         self
     }
 
-    id_options!("a CloudEvent's `source` and `id`, the field `message-id`.");
+    id_options!("a CloudEvent's `source` and `id`, then the field `message-id`.");
 
     async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
         // `INFO` may be forbidden. If the connection was lost, the next command reports it.

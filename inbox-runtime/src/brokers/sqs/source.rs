@@ -131,7 +131,7 @@ impl Sqs {
 }
 
 impl SqsSource {
-    id_options!("a CloudEvent's `source` and `id`, the attribute `message-id`.");
+    id_options!("a CloudEvent's `source` and `id`, then the attribute `message-id`.");
 
     /// Uses the `MessageId` that SQS assigns as the message id, for producers that send no id.
     ///
