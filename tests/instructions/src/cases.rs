@@ -1,4 +1,4 @@
-//! What is counted.
+//! The measured scenarios.
 
 use std::path::Path;
 
@@ -11,15 +11,15 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::oneshot;
 
-/// A way of a message through the house.
+/// A path that a message takes through the runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Case {
-    /// From the source over the queue to the ack, for a message that no handler takes: no database.
+    /// A message of an ignored type, which is received, queued and acked without using the database.
     Ignored,
-    /// With a handler of one statement. SQLite's own work is in it.
+    /// A handler that runs one statement. The count includes SQLite's own work.
     Handled,
-    /// The same in batches of four. Not in shared transactions: those shrink when they are slow, so that the count would be
-    /// the clock's.
+    /// The same handler in batches of four. Shared transactions are not measured, because they shrink when they are
+    /// slow, which would make the count depend on timing.
     Batched,
 }
 
@@ -67,12 +67,12 @@ impl Case {
         Self::ALL.into_iter().find(|case| case.name() == name)
     }
 
-    /// Processes so many messages.
+    /// Processes `messages` messages.
     pub(crate) fn run(self, messages: usize, folder: &Path) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
-            .expect("no runtime");
+            .expect("failed to build the runtime");
         runtime.block_on(async {
             let pool = database(folder).await;
             let expected = match self {
@@ -83,7 +83,7 @@ impl Case {
             let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM ledger")
                 .fetch_one(&pool)
                 .await
-                .expect("no ledger");
+                .expect("the ledger query failed");
             assert_eq!(usize::try_from(rows).ok(), Some(expected), "ledger rows");
         });
     }
@@ -105,11 +105,11 @@ impl Case {
             .source("orders", broker.queue("orders"))
             .ignore(["OrderSeen"])
             .prefetch(64)
-            .poll_interval(std::time::Duration::from_secs(3600)) // Or a slow machine would count more polls.
+            .poll_interval(std::time::Duration::from_secs(3600)) // Otherwise a slow machine would poll more.
             .retention(Retention::forever())
             .build()
             .await
-            .expect("no inbox");
+            .expect("failed to build the inbox");
         let (stop, stopped) = oneshot::channel::<()>();
         let running = tokio::spawn(inbox.run_until(async {
             let _ = stopped.await;
@@ -117,7 +117,11 @@ impl Case {
         broker.until_idle().await;
         drop(stop);
         running.await.expect("the inbox panicked");
-        assert_eq!(broker.settled().len(), messages, "each is settled once");
+        assert_eq!(
+            broker.settled().len(),
+            messages,
+            "each message is settled once"
+        );
     }
 
     fn message(self, n: usize) -> Envelope {
@@ -132,7 +136,7 @@ impl Case {
 }
 
 async fn database(folder: &Path) -> SqlitePool {
-    // What the disk takes is nobody's instructions; the framework warns of a database that could lose a commit.
+    // Keep commits durable. Waiting for the disk costs no instructions, and the runtime would warn otherwise.
     let options = SqliteConnectOptions::new()
         .filename(folder.join("inbox.db"))
         .create_if_missing(true)
@@ -141,13 +145,15 @@ async fn database(folder: &Path) -> SqlitePool {
         .max_connections(2)
         .connect_with(options)
         .await
-        .expect("no database");
-    inbox_runtime::migrate(&pool).await.expect("no tables");
+        .expect("failed to open the database");
+    inbox_runtime::migrate(&pool)
+        .await
+        .expect("failed to migrate");
     sqlx::query(
         "CREATE TABLE ledger (account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL)",
     )
     .execute(&pool)
     .await
-    .expect("no ledger");
+    .expect("the ledger query failed");
     pool
 }

@@ -1,4 +1,4 @@
-//! Counting by callgrind.
+//! Counts instructions with callgrind.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use crate::cases::Case;
 const FEW: usize = 100;
 const MANY: usize = 300;
 
-/// Instructions for each message.
+/// Returns the number of instructions per message.
 pub(crate) fn for_each_message(case: Case) -> u64 {
     let few = instructions(case, FEW);
     let many = instructions(case, MANY);
@@ -22,7 +22,7 @@ fn instructions(case: Case, messages: usize) -> u64 {
         case.name()
     );
     let folder = std::env::temp_dir().join(name);
-    std::fs::create_dir_all(&folder).expect("no folder for the database");
+    std::fs::create_dir_all(&folder).expect("failed to create the database directory");
     let counted = count(case, messages, &folder);
     let _ = std::fs::remove_dir_all(&folder);
     counted.unwrap_or_else(|error| {
@@ -43,7 +43,7 @@ fn count(case: Case, messages: usize, folder: &Path) -> Result<u64, String> {
         .arg(folder)
         .stdin(Stdio::null());
     let ended = command.output().map_err(|error| {
-        format!("valgrind cannot be started ({error})\n  help: apt-get install valgrind")
+        format!("failed to start valgrind ({error})\n  help: apt-get install valgrind")
     })?;
     if !ended.status.success() {
         let told = String::from_utf8_lossy(&ended.stderr);

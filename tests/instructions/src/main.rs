@@ -1,13 +1,15 @@
-//! `tests/run --all --test instructions`: how many instructions a message takes, counted by callgrind, and whether
-//! that is within the bounds in `bounds.txt`. With `--renew` it writes the bounds anew.
+//! Counts the CPU instructions per message with callgrind, and checks them against the limits in `bounds.txt`.
 //!
-//! Each case runs in a process of its own, once for some messages and once for more: the difference is theirs,
-//! without what starting and stopping takes. A count knows no noisy neighbours, so a bound can be narrow; it depends on
-//! the compiler and on the versions of the dependencies, so a new one may ask for new bounds. It is built like the tests,
-//! without optimisation: what takes more instructions there takes more everywhere, and a build for it alone would take
-//! longer than all that it counts.
+//! Run it with `tests/run --all --test instructions`. The `--renew` argument rewrites the limits.
+//!
+//! Each case runs in two processes with different numbers of messages. The difference between the two counts excludes
+//! startup and shutdown. Instruction counts are not affected by machine load, so the limits can be tight. They do
+//! depend on the compiler and dependency versions, so an upgrade may require new limits.
+//!
+//! The program is built without optimization, like the tests. That is enough to show regressions, and a separate
+//! optimized build would take longer than the measurement.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to end the run.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any failure must end the run.
 
 mod cases;
 mod count;
@@ -17,18 +19,18 @@ use std::process::ExitCode;
 
 use cases::Case;
 
-/// Above what was measured, in percent.
+/// The margin above the measured count, in percent.
 const MARGIN: u64 = 10;
 
-/// Measured this much below the bound, and the bound is no bound any more.
+/// A limit is stale if the count is this many percent below it.
 const STALE: u64 = 30;
 
 const BOUNDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bounds.txt");
 
 const HEAD: &str = "\
-# Instructions for each message, at most: what was measured and a tenth more. Written by
+# The maximum instructions per message: the measured count plus 10%. To update this file, run
 #     INBOX_BLESS=1 tests/run --all --test instructions
-# A change that raises one says in its message what the instructions are for.
+# A commit that raises a limit must explain why in its message.
 ";
 
 fn main() -> ExitCode {
@@ -37,14 +39,14 @@ fn main() -> ExitCode {
     match arguments[..] {
         [] => compare(),
         ["--renew"] => renew(),
-        // What callgrind is started with.
+        // The command that callgrind runs.
         ["run", case, messages, folder] => {
             let case = Case::named(case).expect("a case");
             case.run(messages.parse().expect("a number"), folder.as_ref());
             ExitCode::SUCCESS
         }
         _ => {
-            eprintln!("error: unknown arguments\n  help: none, or --renew");
+            eprintln!("error: unknown arguments\n  help: pass no arguments, or --renew");
             ExitCode::from(2)
         }
     }
@@ -60,17 +62,17 @@ fn compare() -> ExitCode {
             (name == case.name()).then(|| bound.trim().parse::<u64>().ok())?
         });
         let judgement = match line {
-            None => Err("no bound in bounds.txt".to_owned()),
-            Some(bound) if measured > bound => Err(format!("more than the bound, {bound}")),
+            None => Err("no limit in bounds.txt".to_owned()),
+            Some(bound) if measured > bound => Err(format!("above the limit of {bound}")),
             Some(bound) if measured * 100 < bound * (100 - STALE) => Err(format!(
-                "far below the bound, {bound}: a bound that far away binds nothing"
+                "far below the limit of {bound}, which is too high to catch regressions"
             )),
-            Some(bound) => Ok(format!("within the bound, {bound}")),
+            Some(bound) => Ok(format!("within the limit of {bound}")),
         };
         is_within &= judgement.is_ok();
         let judgement = judgement.unwrap_or_else(|error| format!("ERROR: {error}"));
         println!(
-            "{:24} {measured:>9} instructions for each message, {judgement}",
+            "{:24} {measured:>9} instructions per message, {judgement}",
             case.name()
         );
     }
@@ -78,8 +80,8 @@ fn compare() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     eprintln!(
-        "error: the instructions for each message are not within their bounds\n  help: find what takes them \
-         (callgrind_annotate); if they are worth it: INBOX_BLESS=1 tests/run --all --test instructions"
+        "error: the instruction counts do not match their limits\n  help: find the cause with callgrind_annotate; to \
+         accept the change, run INBOX_BLESS=1 tests/run --all --test instructions"
     );
     ExitCode::FAILURE
 }
@@ -88,12 +90,9 @@ fn renew() -> ExitCode {
     let mut text = HEAD.to_owned();
     for case in Case::ALL {
         let measured = count::for_each_message(case);
-        println!(
-            "{:24} {measured:>9} instructions for each message",
-            case.name()
-        );
+        println!("{:24} {measured:>9} instructions per message", case.name());
         let _ = writeln!(text, "{} {}", case.name(), measured * (100 + MARGIN) / 100);
     }
-    std::fs::write(BOUNDS, text).expect("bounds.txt cannot be written");
+    std::fs::write(BOUNDS, text).expect("failed to write bounds.txt");
     ExitCode::SUCCESS
 }

@@ -1,4 +1,4 @@
-//! Runs the count as it is built with the other tests: other features of the dependencies give other numbers.
+//! Runs the counter as it is built with the other tests, because different dependency features change the counts.
 
 use std::process::Command;
 
@@ -10,6 +10,6 @@ mod slow {
         let status = Command::new(env!("CARGO_BIN_EXE_inbox-instructions"))
             .args(std::env::var_os("INBOX_BLESS").map(|_| "--renew"))
             .status();
-        assert!(status.expect("the count does not start").success());
+        assert!(status.expect("failed to start the counter").success());
     }
 }

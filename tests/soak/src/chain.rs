@@ -1,10 +1,10 @@
-//! Three services in a chain, each a process with a database of its own, under the same blows as everything else.
+//! Three chained services, each a process with its own database, which are killed like the other consumers.
 //!
 //! ```text
 //! orders ─► outbox, broker, inbox ─► billing ─► outbox, broker, inbox ─► receipts
 //! ```
 //!
-//! Every order must have one charge and one receipt, with equal ids along the chain, in the order of its account.
+//! Every order must have exactly one charge and one receipt, with matching ids, and in order within its account.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use inbox_runtime::testing::TimeLimit;
 use lapin::types::AMQPValue;
 use tokio::sync::watch;
 
-use crate::consume::Duty;
+use crate::consume::Config;
 use crate::counts::Counts;
 use crate::database::SoakDatabase;
 use crate::fleet::Fleet;
@@ -27,7 +27,7 @@ use crate::verdict::Verdict;
 
 const SERVICES: [Service; 3] = [Service::Orders, Service::Billing, Service::Receipts];
 
-/// Without a new row for so long, what is missing will not come.
+/// How long to wait for a new row before giving up on the missing ones.
 const LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Chain<Db: SoakDatabase> {
@@ -37,12 +37,12 @@ pub(crate) struct Chain<Db: SoakDatabase> {
 }
 
 impl<Db: SoakDatabase> Chain<Db> {
-    /// Its processes use the broker and the log of `others`.
-    pub(crate) async fn prepare(others: &Duty) -> Self {
+    /// Sets up the services, which use the same broker and log file as `others`.
+    pub(crate) async fn prepare(others: &Config) -> Self {
         let in_order = [
-            // Or a new process could overtake what the broker has not yet taken back from a dead one.
+            // Otherwise a new process could overtake messages that the broker has not yet requeued from a dead one.
             ("x-single-active-consumer", AMQPValue::Boolean(true)),
-            // Without any limit, what is handed back goes to the end of the queue.
+            // Without a delivery limit, RabbitMQ requeues nacked messages at the back of the queue.
             ("x-delivery-limit", AMQPValue::LongInt(i32::MAX)),
         ];
         let queue = async || {
@@ -56,14 +56,14 @@ impl<Db: SoakDatabase> Chain<Db> {
         for service in SERVICES {
             let sandbox = Db::fresh(2).await;
             Db::install_clock(&sandbox.pool).await;
-            let duty = Duty {
+            let config = Config {
                 service: Some(service),
                 database: sandbox.url.clone(),
                 queues: queues.clone(),
                 ..others.clone()
             };
             sandboxes.push(sandbox);
-            fleets.push(Fleet::new(duty, Arc::clone(&counts), false));
+            fleets.push(Fleet::new(config, Arc::clone(&counts), false));
         }
         Self {
             sandboxes,
@@ -72,7 +72,7 @@ impl<Db: SoakDatabase> Chain<Db> {
         }
     }
 
-    /// Lets one process of each service after another live and die, until `end`.
+    /// Repeatedly starts and kills a process for each service, until `end`.
     pub(crate) async fn live_and_die(&self, seed: u64, end: watch::Receiver<bool>) {
         let mut rng = Rng::with_seed(seed.wrapping_add(1));
         let lives = self
@@ -82,9 +82,9 @@ impl<Db: SoakDatabase> Chain<Db> {
         join_all(lives).await;
     }
 
-    /// Lets the services live until every order has come to the end, and adds to the verdict what is wrong.
-    pub(crate) async fn work_off(mut self, verdict: &mut Verdict) {
-        self.fleets[0].duty.service = Some(Service::LastOrders);
+    /// Runs the services until every order has a receipt, and adds any violations to `verdict`.
+    pub(crate) async fn drain(mut self, verdict: &mut Verdict) {
+        self.fleets[0].config.service = Some(Service::LastOrders);
         let (over, end) = watch::channel(false);
         let lives = join_all(
             self.fleets
@@ -118,9 +118,11 @@ impl<Db: SoakDatabase> Chain<Db> {
         if verdict.chained == 0 {
             verdict
                 .wrong
-                .push("the chain has placed no order, so it proves nothing".to_owned());
+                .push("the chain placed no orders, so it proves nothing".to_owned());
         }
-        verdict.wrong.append(&mut self.counts.now().surprises);
+        verdict
+            .wrong
+            .append(&mut self.counts.now().unexpected_exits);
         if !verdict.is_good() {
             self.sandboxes.iter_mut().for_each(Sandbox::keep);
         }
@@ -130,7 +132,7 @@ impl<Db: SoakDatabase> Chain<Db> {
         let (mut last, mut time_limit) = (Vec::new(), TimeLimit::new(LIMIT));
         while time_limit.has_time_left() {
             let rows = join_all(self.sandboxes.iter().map(Sandbox::ledger_total)).await;
-            // What was sent and not recorded comes once more, and must do nothing.
+            // Messages that were sent but not recorded are sent again, and must have no effect.
             let unsent = "SELECT count(*) FROM inbox_outbox WHERE status <> 'sent'";
             let unsent = join_all(
                 self.sandboxes
@@ -148,7 +150,7 @@ impl<Db: SoakDatabase> Chain<Db> {
         }
     }
 
-    /// What a service has booked, in that order.
+    /// Returns a service's ledger rows for `account`, in insertion order.
     async fn ledger(&self, service: usize, account: &str) -> Vec<String> {
         let rows = format!(
             "SELECT concat(amount, ' ', msg_id) FROM ledger WHERE account = '{account}' ORDER BY id"
@@ -162,7 +164,9 @@ fn compare(what: &str, expected: &[String], found: &[String], verdict: &mut Verd
     let before = faults(verdict);
     for row in expected {
         match found.iter().filter(|other| *other == row).count() {
-            0 => verdict.lost.push(format!("the chain's {what} lack {row}")),
+            0 => verdict
+                .lost
+                .push(format!("the chain's {what} are missing {row}")),
             1 => {}
             times => verdict
                 .doubled
@@ -176,7 +180,7 @@ fn compare(what: &str, expected: &[String], found: &[String], verdict: &mut Verd
             .take_while(|(one, other)| one == other)
             .count();
         verdict.wrong.push(format!(
-            "the chain's {what} are out of order from {:?} on",
+            "the chain's {what} are out of order, starting at {:?}",
             found.get(same)
         ));
     }

@@ -1,6 +1,6 @@
-//! The consumer process: three inboxes, with a handler for each way of dispatch.
+//! The consumer process, which runs three inboxes with a handler for each dispatch mode.
 //!
-//! It tells its [`Tally`] on its output. The end of its input is the signal to shut down.
+//! It reports its [`Tally`] on stdout, and shuts down when stdin is closed.
 
 use std::fs::OpenOptions;
 use std::io::Read as _;
@@ -35,57 +35,56 @@ use crate::message::{Act, PARCELS, PLACES, Task};
 use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
 
-/// How often the tally is told, when it has changed.
-const TELLS: Duration = Duration::from_millis(50);
+/// How often the tally is reported, if it has changed.
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long handlers get at a shutdown.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a process is to do.
+/// The configuration of a consumer process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Duty {
+pub(crate) struct Config {
     pub(crate) engine: Engine,
-    /// Its place in the chain; `None`: it has the three inboxes.
+    /// The chain service to run, or `None` to run the three inboxes.
     pub(crate) service: Option<Service>,
-    /// The database's address, or the path of its file.
+    /// The database's URL or file path.
     pub(crate) database: String,
     pub(crate) amqp: String,
-    /// The queues of [`PLACES`] or of the chain, in their order.
+    /// The queue names for [`PLACES`] or for the chain, in order.
     pub(crate) queues: Vec<String>,
-    /// While this file exists, the partner does not answer.
-    pub(crate) partner_away: PathBuf,
+    /// The simulated dependency is unavailable while this file exists.
+    pub(crate) outage_file: PathBuf,
     pub(crate) seed: u64,
-    /// Die by SIGKILL at this step of the path, counted over all messages.
+    /// The process kills itself with SIGKILL after reaching this many fail points, counted over all messages.
     pub(crate) dies_at: Option<u32>,
-    /// Where the log goes, behind what is there.
+    /// The file that the log is appended to.
     pub(crate) log_file: PathBuf,
-    /// What is logged, as `RUST_LOG` has it.
+    /// The log filter, in `RUST_LOG` syntax.
     pub(crate) log: String,
 }
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The signal to shut down, for several.
+/// A shutdown signal that several tasks can await.
 type Stop = Shared<oneshot::Receiver<()>>;
 
-/// What all of this process shares.
+/// The state that all tasks of this process share.
 struct Process {
-    duty: Duty,
-    /// Steps reached.
+    config: Config,
+    /// The number of fail points reached.
     steps: AtomicU32,
     records: Mutex<Vec<Record>>,
 }
 
 impl Process {
-    /// The source of [`PLACES`] with this index.
+    /// Returns the source for `PLACES[place]`.
     fn source(&self, place: usize) -> impl Source + use<> {
-        let queue = &self.duty.queues[place];
-        let (source, record) = Recorded::new(RabbitMq::new(&self.duty.amqp).queue(queue));
+        let queue = &self.config.queues[place];
+        let (source, record) = Recorded::new(RabbitMq::new(&self.config.amqp).queue(queue));
         self.records().push(record);
         source
     }
 
-    /// An inbox with the sources of the places that it `takes`.
+    /// Returns a builder with the sources whose names match `takes`.
     fn inbox<Db: InboxDatabase>(
         &self,
         pool: &sqlx::Pool<Db>,
@@ -98,9 +97,9 @@ impl Process {
             }
         }
         builder
-            .shutdown_timeout(GRACE)
+            .shutdown_timeout(SHUTDOWN_TIMEOUT)
             .poll_interval(Duration::from_millis(200))
-            // A process that stands still for long loses what it took from the database.
+            // Short, so that a frozen process can lose its leases.
             .lease(Duration::from_secs(3))
     }
 
@@ -122,7 +121,7 @@ impl Process {
         }
     }
 
-    /// What the inboxes with quick retries have in common.
+    /// Applies the settings shared by the inboxes that retry quickly.
     fn configure<Db: InboxDatabase>(
         self: &Arc<Self>,
         builder: InboxBuilder<Db>,
@@ -135,17 +134,16 @@ impl Process {
                     .first_delay(Duration::from_millis(30))
                     .max_delay(Duration::from_millis(500)),
             )
-            // Longer delays are waited for in the database.
-            // Those that always fail may be the last ones left.
+            // Messages that always fail may be the only ones left, and would open the breaker.
             .circuit_breaker(None)
             .on_fail_point(move |step, id| process.reach(step, id))
     }
 
     fn reach(&self, step: FailPoint, id: &str) {
         let reached = self.steps.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.duty.dies_at == Some(reached) {
+        if self.config.dies_at == Some(reached) {
             self.tell(&self.tally());
-            tracing::info!(?step, id, "dying");
+            tracing::info!(?step, id, "killing this process");
             die();
         }
     }
@@ -202,7 +200,7 @@ on_each_database! {
 
     #[inbox_handler(consumer = "statistics", max_attempts = 8, on = "Task", from = "events", batch(max = 10, linger = "5ms"))]
     async fn statistics(mut tasks: Batch<Task>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        // In the order of the rows that two batches have in common.
+        // Lock rows in a consistent order, so that batches do not deadlock.
         tasks.as_mut_slice().sort_by(|one, other| one.order.account.cmp(&other.order.account));
         for task in &tasks {
             perform("statistics", task, task.id(), None, tx).await?;
@@ -233,7 +231,7 @@ on_each_database! {
         perform("posting", &task, &id, Some(attempt.0), tx).await
     }
 
-    /// Some of its messages end the process.
+    /// Some of this handler's messages crash the process.
     #[inbox_handler(consumer = "peril", max_attempts = 3, on = "Task", from = "perils")]
     async fn peril(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
         perform("peril", &task, &id, Some(attempt.0), tx).await
@@ -243,14 +241,14 @@ on_each_database! {
     async fn shipping(task: Task, tx: &mut Tx<Db>, id: MessageId, State(away): State<PathBuf>) -> Result<(), HandlerError> {
         perform("shipping", &task, &id, None, tx).await?;
         if away.exists() {
-            tally::PARTNER_MISSED.fetch_add(1, Ordering::Relaxed);
-            return Err("the partner does not answer".into());
+            tally::OUTAGE_CALLS.fetch_add(1, Ordering::Relaxed);
+            return Err("the dependency is unavailable".into());
         }
         Ok(())
     }
 
     pub(super) async fn run(pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
-        if let Some(service) = process.duty.service {
+        if let Some(service) = process.config.service {
             return serve::<Db>(service, pool, process, stop).await;
         }
         let several = async {
@@ -286,7 +284,7 @@ on_each_database! {
         let patient = process
             .inbox(&pool, |name| name == PARCELS)
             .register(shipping::handler())
-            .state(process.duty.partner_away.clone())
+            .state(process.config.outage_file.clone())
             .concurrency(1)
             .build();
         match tokio::try_join!(several, flushed, patient) {
@@ -294,7 +292,7 @@ on_each_database! {
                 let until = || stop.clone().map(drop);
                 tokio::join!(several.run_until(until()), flushed.run_until(until()), patient.run_until(until()));
             }
-            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "not built"),
+            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
         }
     }
 }
@@ -306,11 +304,13 @@ async fn serve<Db: Services>(
     process: Arc<Process>,
     stop: Stop,
 ) {
-    let Duty { amqp, queues, .. } = &process.duty;
+    let Config { amqp, queues, .. } = &process.config;
     let inbox = process.configure(process.inbox(&pool, |_| false));
     let inbox = match Db::configure(service, inbox, amqp, queues).build().await {
         Ok(inbox) => inbox,
-        Err(error) => return tracing::warn!(error = &error as &dyn std::error::Error, "not built"),
+        Err(error) => {
+            return tracing::warn!(error = &error as &dyn std::error::Error, "build failed");
+        }
     };
     let until_stopped = async {
         tokio::select! {
@@ -321,14 +321,14 @@ async fn serve<Db: Services>(
     inbox.run_until(until_stopped).await;
 }
 
-/// The process, from its start to its orderly end.
-pub(crate) fn consume(duty: &str) -> Result<(), Failure> {
-    let duty: Duty = serde_json::from_str(duty)?;
-    fastrand::seed(duty.seed);
+/// Runs the consumer process until it shuts down.
+pub(crate) fn consume(config: &str) -> Result<(), Failure> {
+    let config: Config = serde_json::from_str(config)?;
+    fastrand::seed(config.seed);
     let log = OpenOptions::new()
         .append(true)
         .create(true)
-        .open(&duty.log_file)?;
+        .open(&config.log_file)?;
     let pid = std::process::id();
     tracing_subscriber::registry()
         .with(
@@ -336,37 +336,37 @@ pub(crate) fn consume(duty: &str) -> Result<(), Failure> {
                 .with_ansi(false)
                 .with_thread_names(true)
                 .with_writer(Arc::new(log))
-                .with_filter(EnvFilter::try_new(&duty.log)?),
+                .with_filter(EnvFilter::try_new(&config.log)?),
         )
         .with(tally::Counting.with_filter(filter_fn(|event| {
             event.target().starts_with("inbox_runtime") && *event.level() <= LevelFilter::DEBUG
         })))
         .init();
     std::panic::set_hook(Box::new(move |panic| {
-        tracing::warn!(pid, %panic, "a panic");
+        tracing::warn!(pid, %panic, "panicked");
     }));
-    tracing::info!(pid, dies_at = duty.dies_at, "a consumer starts");
+    tracing::info!(pid, dies_at = config.dies_at, "starting a consumer");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
-        // It stands in every line of the log, which several processes write.
+        // Puts the process id in each line of the log, which several processes share.
         .thread_name(pid.to_string())
         .enable_all()
         .build()?;
     runtime.block_on(work(Arc::new(Process {
-        duty,
+        config,
         steps: AtomicU32::new(0),
         records: Mutex::default(),
     })))
 }
 
 async fn work(process: Arc<Process>) -> Result<(), Failure> {
-    let stop = until_told().shared();
+    let stop = until_stdin_closes().shared();
     let telling = tokio::spawn({
         let process = Arc::clone(&process);
         async move {
             let mut told = Tally::default();
             loop {
-                tokio::time::sleep(TELLS).await;
+                tokio::time::sleep(REPORT_INTERVAL).await;
                 let tally = process.tally();
                 if tally != told {
                     process.tell(&tally);
@@ -375,39 +375,49 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
             }
         }
     });
-    // It starts anew for as long as its servers are not there.
+    // Keep retrying while the servers are unavailable.
     while stop.clone().now_or_never().is_none() {
         let stop = stop.clone();
         let process = Arc::clone(&process);
-        match process.duty.engine {
+        match process.config.engine {
             Engine::Postgres => {
                 let options = Postgres::seeing_the_clock()
                     .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
-                postgres::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
+                postgres::run(
+                    options.connect_lazy(&process.config.database)?,
+                    process,
+                    stop,
+                )
+                .await;
             }
             Engine::MySql => {
                 let options = MySql::seeing_the_clock()
                     .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
-                mysql::run(options.connect_lazy(&process.duty.database)?, process, stop).await;
+                mysql::run(
+                    options.connect_lazy(&process.config.database)?,
+                    process,
+                    stop,
+                )
+                .await;
             }
             Engine::Sqlite => {
-                let pool = sqlite_pool(process.duty.database.as_ref(), 8).await;
+                let pool = sqlite_pool(process.config.database.as_ref(), 8).await;
                 sqlite::run(pool, process, stop).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     telling.abort();
-    // An older count must not come behind the last one.
+    // Wait for the task, so that an older tally is not printed after the final one.
     let _ = telling.await;
     process.tell(&process.tally());
     Ok(())
 }
 
-/// Completes with the end of the input.
-fn until_told() -> oneshot::Receiver<()> {
+/// Completes when stdin is closed.
+fn until_stdin_closes() -> oneshot::Receiver<()> {
     let (tell, told) = oneshot::channel();
     std::thread::spawn(move || {
         let _ = std::io::stdin().lock().read_to_end(&mut Vec::new());

@@ -1,4 +1,4 @@
-//! What has happened so far in the run on one database.
+//! The event counts of the run on one database.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,26 +9,26 @@ pub(crate) struct Counts(Mutex<Happened>);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Happened {
-    /// Messages, each once.
+    /// Distinct messages.
     pub(crate) produced: usize,
-    /// Confirms of the broker, copies included.
+    /// Publishes that the broker confirmed, including duplicates.
     pub(crate) published: usize,
-    /// Processes that were killed, or killed themselves at a step of the path.
+    /// Processes that were killed, or killed themselves at a fail point.
     pub(crate) kills: usize,
-    /// Processes that a message of theirs ended.
+    /// Processes that a message crashed.
     pub(crate) aborts: usize,
     pub(crate) shutdowns: usize,
-    /// Processes that stood still for a while.
+    /// Processes that were temporarily frozen.
     pub(crate) freezes: usize,
-    /// Servers that were killed or shut down, and started again.
+    /// Servers that were killed or shut down, and then restarted.
     pub(crate) restarts: usize,
     pub(crate) server_freezes: usize,
-    /// Connections that the network cut.
+    /// Connections that a proxy cut.
     pub(crate) cuts: usize,
-    /// What all processes told.
+    /// The sum of all processes' reports.
     pub(crate) tally: Tally,
-    /// What no process may do.
-    pub(crate) surprises: Vec<String>,
+    /// Unexpected process exits.
+    pub(crate) unexpected_exits: Vec<String>,
 }
 
 impl Counts {

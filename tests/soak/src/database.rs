@@ -1,10 +1,9 @@
-//! The databases on which this runs.
+//! The databases that the soak test runs on.
 
 use inbox_guarantees::{TestDatabase, clock};
 use serde::{Deserialize, Serialize};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
-/// A database by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Engine {
     Postgres,
@@ -27,24 +26,24 @@ impl Engine {
         let found = Self::ALL.into_iter().find(|engine| engine.name() == name);
         found.ok_or_else(|| {
             format!(
-                "--database {name}: there are {} and all",
+                "--database {name}: expected {} or all",
                 Self::ALL.map(Self::name).join(", ")
             )
         })
     }
 }
 
-/// What a run must know of its database.
+/// The database-specific parts of a run.
 pub(crate) trait SoakDatabase: TestDatabase {
     const ENGINE: Engine;
-    /// Its server, as `tests/services` knows it.
+    /// The server's name in `tests/services`.
     const SERVER: Option<&'static str>;
-    /// Consumer processes at a time.
+    /// The number of concurrent consumer processes.
     const PROCESSES: usize;
-    /// Widens the table that handlers read with `SELECT *`.
+    /// Adds a column to the table that handlers read with `SELECT *`.
     const ADD_COLUMN: &str = "ALTER TABLE accounts ADD COLUMN note TEXT";
 
-    /// Gives it a clock that can be set, if it has a server.
+    /// Installs an adjustable clock, if the database has a server.
     async fn install_clock(_pool: &Pool<Self>) {}
 }
 
@@ -72,6 +71,6 @@ impl SoakDatabase for Sqlite {
     const ENGINE: Engine = Engine::Sqlite;
     const SERVER: Option<&'static str> = None;
     const PROCESSES: usize = 2;
-    // Writers do not queue, so beside busy ones the usual five seconds may not do.
+    // SQLite writers do not queue, so the usual five seconds may not be enough under load.
     const ADD_COLUMN: &str = "PRAGMA busy_timeout = 60000; ALTER TABLE accounts ADD COLUMN note TEXT; PRAGMA busy_timeout = 5000";
 }

@@ -1,4 +1,4 @@
-//! Consumer processes, and their deaths.
+//! Starts and kills consumer processes.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -10,25 +10,25 @@ use inbox_guarantees::child::Consumer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::consume::Duty;
+use crate::consume::Config;
 use crate::counts::Counts;
 use crate::tally::Tally;
 
-/// How a process ends. Each `after` counts from its start.
+/// How a process ends. Each `after` is measured from the start of the process.
 #[derive(Debug, Clone, Copy)]
 enum Ending {
-    /// By SIGKILL.
+    /// It is killed with SIGKILL.
     Kill { after: Duration },
-    /// By SIGKILL of its own, at a step of the path; after a long time anyway.
+    /// It kills itself at a fail point, or is killed after `LONGEST`.
     AtStep { step: u32 },
-    /// In an orderly way.
+    /// It shuts down gracefully.
     ShutDown { after: Duration },
-    /// It stands still for a while, and goes on until it is killed.
+    /// It is frozen for `time`, resumed, and then killed.
     Freeze { after: Duration, time: Duration },
 }
 
 impl Ending {
-    /// The longest life of a process that waits for a step.
+    /// How long a process may run without reaching its fail point.
     const LONGEST: Duration = Duration::from_secs(8);
 
     fn random(rng: &mut Rng) -> Self {
@@ -46,38 +46,37 @@ impl Ending {
     }
 }
 
-/// Starts processes with the same duty.
+/// Starts processes with the same configuration.
 #[derive(Clone)]
 pub(crate) struct Fleet {
     program: PathBuf,
-    pub(crate) duty: Duty,
+    pub(crate) config: Config,
     counts: Arc<Counts>,
-    /// Whether messages may end a process.
+    /// Whether messages may crash a process.
     killers: bool,
 }
 
-/// A process, and what it has told.
+/// A process and its latest report.
 struct Member {
     consumer: Consumer,
     told: Tally,
 }
 
 impl Fleet {
-    pub(crate) fn new(duty: Duty, counts: Arc<Counts>, killers: bool) -> Self {
+    pub(crate) fn new(config: Config, counts: Arc<Counts>, killers: bool) -> Self {
         Self {
-            program: std::env::current_exe().expect("this program has no path"),
-            duty,
+            program: std::env::current_exe().expect("failed to find this executable"),
+            config,
             counts,
             killers,
         }
     }
 
-    /// Where its processes log to.
     pub(crate) fn log_file(&self) -> &Path {
-        &self.duty.log_file
+        &self.config.log_file
     }
 
-    /// Lets one process after another live and die, until `end`.
+    /// Repeatedly starts a process and ends it in a random way, until `end`.
     pub(crate) async fn live_and_die(self, mut rng: Rng, mut end: watch::Receiver<bool>) {
         while !*end.borrow() {
             let ending = Ending::random(&mut rng);
@@ -94,7 +93,7 @@ impl Fleet {
                     Ending::AtStep { .. } => Ending::LONGEST,
                 };
             if self.until(&mut member, until, &mut end).await.is_dead() {
-                self.bury(member, dies_at.is_some()).await;
+                self.record_exit(member, dies_at.is_some()).await;
             } else {
                 match ending {
                     Ending::ShutDown { .. } => self.shut_down(member).await,
@@ -103,10 +102,10 @@ impl Fleet {
                         member.consumer.pause();
                         tokio::time::sleep(time).await;
                         member.consumer.resume();
-                        // What it held may have gone to others meanwhile.
+                        // Other processes may have taken over its messages in the meantime.
                         let until = Instant::now() + Duration::from_millis(rng.u64(0..1_500));
                         if self.until(&mut member, until, &mut end).await.is_dead() {
-                            self.bury(member, false).await;
+                            self.record_exit(member, false).await;
                         } else {
                             self.kill(member).await;
                         }
@@ -118,14 +117,13 @@ impl Fleet {
         }
     }
 
-    /// Lets a process live until `end`, then stops it in an orderly way. Another one takes its place when a message
-    /// ends it.
+    /// Runs a process until `end`, then shuts it down gracefully. Replaces the process if a message crashes it.
     pub(crate) async fn live(self, mut end: watch::Receiver<bool>) {
         let far = Instant::now() + Duration::from_secs(365 * 24 * 3600);
         loop {
             let mut member = self.start(fastrand::u64(..), None);
             if self.until(&mut member, far, &mut end).await.is_dead() {
-                self.bury(member, false).await;
+                self.record_exit(member, false).await;
             } else {
                 return self.shut_down(member).await;
             }
@@ -133,37 +131,37 @@ impl Fleet {
     }
 
     fn start(&self, seed: u64, dies_at: Option<u32>) -> Member {
-        let duty = Duty {
+        let config = Config {
             seed,
             dies_at,
-            ..self.duty.clone()
+            ..self.config.clone()
         };
         Member {
-            consumer: Consumer::start(&self.program, &duty),
+            consumer: Consumer::start(&self.program, &config),
             told: Tally::default(),
         }
     }
 
-    /// Hears a process until it is dead, or until a moment, or until `end`.
+    /// Reads a process's reports until it exits, `moment` passes, or `end` is set.
     async fn until(
         &self,
         member: &mut Member,
         moment: Instant,
         end: &mut watch::Receiver<bool>,
-    ) -> Heard {
+    ) -> ReadEnd {
         loop {
             tokio::select! {
                 line = member.consumer.next_line() => match line {
-                    Some(line) => self.hear(&mut member.told, &line),
-                    None => return Heard::TheLast,
+                    Some(line) => self.record_report(&mut member.told, &line),
+                    None => return ReadEnd::Exited,
                 },
-                () = tokio::time::sleep_until(moment) => return Heard::Enough,
-                _ = end.wait_for(|end| *end) => return Heard::Enough,
+                () = tokio::time::sleep_until(moment) => return ReadEnd::StillRunning,
+                _ = end.wait_for(|end| *end) => return ReadEnd::StillRunning,
             }
         }
     }
 
-    fn hear(&self, told: &mut Tally, line: &str) {
+    fn record_report(&self, told: &mut Tally, line: &str) {
         if let Ok(tally) = serde_json::from_str::<Tally>(line) {
             self.counts.now().tally.add(&tally.since(told));
             *told = tally;
@@ -178,36 +176,36 @@ impl Fleet {
     async fn shut_down(&self, mut member: Member) {
         self.counts.now().shutdowns += 1;
         for line in member.consumer.stop().await {
-            self.hear(&mut member.told, &line);
+            self.record_report(&mut member.told, &line);
         }
     }
 
-    /// After a death that nobody ordered from outside.
-    async fn bury(&self, mut member: Member, may_kill_itself: bool) {
+    /// Records the exit of a process that the test did not stop.
+    async fn record_exit(&self, mut member: Member, may_kill_itself: bool) {
         let (status, said) = member.consumer.ended().await;
         for line in said {
-            self.hear(&mut member.told, &line);
+            self.record_report(&mut member.told, &line);
         }
         let mut counts = self.counts.now();
         match status.signal() {
             Some(9) if may_kill_itself => counts.kills += 1,
             Some(6) if self.killers => counts.aborts += 1,
             _ => counts
-                .surprises
+                .unexpected_exits
                 .push(format!("a consumer process ended with {status}")),
         }
     }
 }
 
-/// Why nothing more is heard.
+/// The reason why reading a process's reports stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Heard {
-    TheLast,
-    Enough,
+enum ReadEnd {
+    Exited,
+    StillRunning,
 }
 
-impl Heard {
+impl ReadEnd {
     fn is_dead(self) -> bool {
-        self == Self::TheLast
+        self == Self::Exited
     }
 }

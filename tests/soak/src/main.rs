@@ -1,7 +1,8 @@
-//! Lets processes and servers die at random moments while messages are handled, and then counts: every message must have
-//! had its effect exactly once, or be one dead letter. `tests/soak/run --help` tells how to start it.
+//! Kills processes and servers at random while messages are handled, and then accounts for every message.
+//!
+//! Each message must have taken effect exactly once, or have exactly one dead letter. See `tests/soak/run --help`.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)] // What goes wrong here has to fail the run.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any failure must fail the run.
 
 mod chain;
 mod consume;
@@ -28,14 +29,14 @@ use crate::database::Engine;
 use crate::options::Options;
 use crate::run::Report;
 
-/// The most messages named for each kind of fault.
+/// The maximum number of messages listed for each kind of violation.
 const NAMED: usize = 20;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).peekable();
-    // A consumer gets what it has to do as its one argument.
-    if let Some(duty) = arguments.next_if(|argument| argument.starts_with('{')) {
-        return match consume::consume(&duty) {
+    // A consumer process gets its configuration as a single JSON argument.
+    if let Some(config) = arguments.next_if(|argument| argument.starts_with('{')) {
+        return match consume::consume(&config) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => failed(&*error),
         };
@@ -74,8 +75,8 @@ async fn all(options: Options) -> ExitCode {
         match running.await {
             Ok(report) => reports.push(report),
             Err(panic) => {
-                eprintln!("error: the run on {} broke off: {panic}", engine.name());
-                eprintln!("  help: to repeat it, {}", options.repeat(*engine));
+                eprintln!("error: the run on {} panicked: {panic}", engine.name());
+                eprintln!("  help: to repeat it, run {}", options.repeat(*engine));
                 return ExitCode::FAILURE;
             }
         }
@@ -86,7 +87,7 @@ async fn all(options: Options) -> ExitCode {
         let name = report.engine.name();
         for (what, messages) in [
             ("lost", &report.verdict.lost),
-            ("doubled", &report.verdict.doubled),
+            ("duplicated", &report.verdict.doubled),
             ("wrong", &report.verdict.wrong),
         ] {
             for message in messages.iter().take(NAMED) {
@@ -97,9 +98,12 @@ async fn all(options: Options) -> ExitCode {
             }
         }
         if let Some(log) = &report.log_file {
-            eprintln!("  help: what its consumers logged is in {}", log.display());
+            eprintln!("  help: the consumers' log is in {}", log.display());
         }
-        eprintln!("  help: to repeat it, {}", options.repeat(report.engine));
+        eprintln!(
+            "  help: to repeat it, run {}",
+            options.repeat(report.engine)
+        );
         code = ExitCode::FAILURE;
     }
     code

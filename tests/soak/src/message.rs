@@ -1,4 +1,4 @@
-//! What is published, and what must become of it.
+//! The published messages and their expected outcomes.
 
 use std::time::Duration;
 
@@ -7,19 +7,19 @@ use inbox_guarantees::OrderPlaced;
 use inbox_runtime::{Envelope, HandlerError};
 use serde::{Deserialize, Serialize};
 
-/// Accounts of each consumer. Few enough that messages meet in their rows.
+/// The number of accounts per consumer. It is small, so that messages contend for rows.
 pub(crate) const ACCOUNTS: usize = 20;
 
-/// The type of what the handlers take.
+/// The message type that the handlers accept.
 pub(crate) const TASK: &str = "Task";
 
-/// One queue, and who listens to it.
+/// A queue and its consumers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place {
-    /// The source's name; the ids of its messages begin with it.
+    /// The source's name, which is also the prefix of its message ids.
     pub(crate) name: &'static str,
     pub(crate) consumers: &'static [&'static str],
-    /// Whether its handler takes batches, which know of no attempt.
+    /// Whether the handler takes batches, which have no attempt number.
     pub(crate) in_batches: bool,
 }
 
@@ -33,75 +33,75 @@ impl Place {
     }
 }
 
-/// One queue for each way in which messages are handled.
+/// One queue for each dispatch mode.
 pub(crate) const PLACES: [Place; 10] = [
-    // Two consumers of one delivery.
+    // Two consumers share each delivery.
     Place::new("orders", &["billing", "audit"]),
-    // Each in a transaction of its own.
+    // Each message has its own transaction.
     Place::new("refunds", &["refunding"]),
-    // Those of one account one after another, several in a transaction.
+    // Shared transactions, ordered by account.
     Place::new("payments", &["bookkeeping"]),
-    // Several in a transaction, in any order.
+    // Shared transactions, unordered.
     Place::new("readings", &["metering"]),
     Place {
         in_batches: true,
         ..Place::new("events", &["statistics"])
     },
-    // Acked after a flush, where the database has that.
+    // Acked after a flush, if the database supports that.
     Place::new("transfers", &["clearing"]),
-    // Some of them end the process. Few attempts, so that not too many processes die of them.
+    // Some messages crash the process. The handler has few attempts, to limit the number of crashes.
     Place::new("perils", &["peril"]),
-    // Its handler needs a partner, and has the default retry policy.
+    // The handler calls a dependency, and has the default retry policy.
     Place::new(PARCELS, &["shipping"]),
     // Stored for one consumer, inline for the other.
     Place::new("invoices", &["printing", "filing"]),
-    // Stored, and those of one account in the order of their receipt.
+    // Stored, and ordered by account.
     Place::new("postings", &[IN_ORDER]),
 ];
 
-/// The consumer that keeps its order through everything.
+/// The consumer that must preserve order through all faults.
 pub(crate) const IN_ORDER: &str = "posting";
 
-/// The place of the messages that fail for no other reason than that the partner is away.
+/// The queue whose messages fail only while the dependency is unavailable.
 pub(crate) const PARCELS: &str = "parcels";
 
-/// The place of the messages that end their process.
+/// The queue whose messages may crash the process.
 const PERILS: &str = "perils";
 
-/// What a handler does besides its booking.
+/// What a handler does in addition to writing its ledger row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Act {
     Book,
-    /// Books in a savepoint, takes that back, and books.
+    /// Writes the row in a savepoint, rolls that back, and writes it again.
     Undo,
     Slow {
         ms: u64,
     },
-    /// Fails at the first attempts.
+    /// Fails the first `attempts` attempts.
     FailFirst {
         attempts: u32,
         retry_after_ms: Option<u64>,
     },
-    /// Fails with this chance.
+    /// Fails with this probability.
     Sometimes {
         percent: u8,
     },
     Fail,
     Reject,
     Panic,
-    /// Ends the process.
+    /// Crashes the process.
     Kill,
 }
 
 impl Act {
-    /// What comes before the booking.
+    /// Runs before the ledger row is written.
     pub(crate) async fn begin(self) {
         if let Self::Slow { ms } = self {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
     }
 
-    /// What comes after it, and has to take it back where it fails. `attempt` is `None` in a batch.
+    /// Runs after the ledger row is written, so a failure must roll it back. `attempt` is `None` in a batch.
     pub(crate) fn end(self, attempt: Option<u32>) -> Result<(), HandlerError> {
         match self {
             Self::Book | Self::Undo | Self::Slow { .. } => Ok(()),
@@ -127,7 +127,7 @@ impl Act {
 /// The payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Task {
-    /// What identifies the message here, also without an id.
+    /// Identifies the message in the test, even if it has no message id.
     pub(crate) name: String,
     #[serde(flatten)]
     pub(crate) order: OrderPlaced,
@@ -135,7 +135,7 @@ pub(crate) struct Task {
 }
 
 impl Task {
-    /// What `consumer` books.
+    /// Returns the ledger entry that `consumer` writes.
     pub(crate) fn booking(&self, consumer: &str) -> OrderPlaced {
         OrderPlaced {
             account: account(consumer, &self.order.account),
@@ -144,12 +144,11 @@ impl Task {
     }
 }
 
-/// The account as a consumer has it: what it booked can be told from what others did.
+/// Prefixes an account with the consumer, so that each consumer's rows can be checked separately.
 pub(crate) fn account(consumer: &str, account: &str) -> String {
     format!("{consumer}/{account}")
 }
 
-/// The name of the `number`th account.
 pub(crate) fn account_name(number: usize) -> String {
     format!("acc-{number}")
 }
@@ -157,24 +156,24 @@ pub(crate) fn account_name(number: usize) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     Good,
-    /// It cannot be decoded.
+    /// The payload cannot be decoded.
     Broken,
-    Nameless,
-    /// Nobody takes its type.
-    Stranger,
+    NoId,
+    /// No handler accepts its type.
+    UnknownType,
 }
 
-/// What must become of a message for one consumer.
+/// The expected outcome of a message for one consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Expected {
     Processed,
-    /// A dead letter for this reason.
+    /// Dead-lettered for this reason.
     Dead(&'static str),
-    /// Either, but used up if dead.
+    /// Either processed, or dead-lettered because its attempts ran out.
     ProcessedOrExhausted,
 }
 
-/// One message as its producer has it. Published again, it is the same.
+/// A message, which is identical each time it is published.
 #[derive(Debug, Clone)]
 pub(crate) struct Message {
     /// Its index in [`PLACES`].
@@ -184,14 +183,14 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// The `number`th message, of any kind.
+    /// Generates a random message with this sequence number.
     pub(crate) fn random(rng: &mut Rng, number: usize, killers: bool) -> Self {
         let index = rng.usize(..PLACES.len());
         let place = PLACES[index];
         let kills = rng.u32(..100) < 3 && place.name == PERILS && killers;
         let (form, act) = match rng.u32(..1000) {
             _ if kills => (Form::Good, Act::Kill),
-            // Bystanders.
+            // Harmless messages that share the queue with those that crash.
             _ if place.name == PERILS => (Form::Good, Act::Book),
             _ if place.name == PARCELS => (Form::Good, Act::Book),
             0..40 => (
@@ -213,8 +212,8 @@ impl Message {
                 },
             ),
             200..215 => (Form::Broken, Act::Book),
-            215..225 => (Form::Nameless, Act::Book),
-            225..235 => (Form::Stranger, Act::Book),
+            215..225 => (Form::NoId, Act::Book),
+            225..235 => (Form::UnknownType, Act::Book),
             _ => (Form::Good, Act::Book),
         };
         let act = match act {
@@ -238,25 +237,25 @@ impl Message {
     pub(crate) fn envelope(&self) -> Envelope {
         let payload = match self.form {
             Form::Broken => serde_json::json!({ "name": self.task.name }).to_string(),
-            _ => serde_json::to_string(&self.task).expect("a task without JSON"),
+            _ => serde_json::to_string(&self.task).expect("failed to serialize a task"),
         };
         let envelope = Envelope::new(payload);
         let envelope = match self.form {
-            Form::Stranger => envelope.message_type("Rumour"),
+            Form::UnknownType => envelope.message_type("Rumour"),
             _ => envelope.message_type(TASK),
         };
         match self.form {
-            Form::Nameless => envelope,
+            Form::NoId => envelope,
             _ => envelope.id(&self.task.name),
         }
     }
 
-    /// What must become of it, for each consumer; "" where nobody takes it.
+    /// Returns the expected outcome for each consumer. The consumer is "" if no handler accepts the message.
     pub(crate) fn expected(&self) -> impl Iterator<Item = (&'static str, Expected)> {
         let nobody: &'static [&'static str] = &[""];
         let (consumers, expected) = match (self.form, self.task.act) {
-            (Form::Stranger, _) => (nobody, Expected::Dead("unknown_type")),
-            (Form::Nameless, _) => (self.consumers(), Expected::Dead("invalid_id")),
+            (Form::UnknownType, _) => (nobody, Expected::Dead("unknown_type")),
+            (Form::NoId, _) => (self.consumers(), Expected::Dead("invalid_id")),
             (Form::Broken, _) if self.consumers() == [IN_ORDER] => {
                 (self.consumers(), Expected::Dead("no_ordering_key"))
             }
@@ -268,7 +267,7 @@ impl Message {
             (Form::Good, Act::Sometimes { .. }) => {
                 (self.consumers(), Expected::ProcessedOrExhausted)
             }
-            // Three times in work when its process was killed from outside: nobody can tell that from its own doing.
+            // Being in flight during three external kills looks the same as causing three crashes.
             (Form::Good, _) if PLACES[self.place].name == PERILS => {
                 (self.consumers(), Expected::ProcessedOrExhausted)
             }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line options.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -10,15 +10,15 @@ const KNOWN: &str = "--seconds N, --seed N, --database NAME, --rate N, --no-kill
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Options {
-    /// How long things die, all databases together.
+    /// How long to inject faults, summed over all databases.
     pub(crate) seconds: u64,
     pub(crate) seed: u64,
     pub(crate) databases: Vec<Engine>,
     /// Messages per second.
     pub(crate) rate: u32,
-    /// Whether there are messages that end the process that handles them.
+    /// Whether some messages crash the process that handles them.
     pub(crate) killers: bool,
-    /// What the consumers log, as `RUST_LOG` has it.
+    /// The consumers' log filter, in `RUST_LOG` syntax.
     pub(crate) log: String,
 }
 
@@ -55,13 +55,13 @@ impl Options {
         Ok(options)
     }
 
-    /// How long things die on each database.
+    /// Returns how long to inject faults on each database.
     pub(crate) fn time_for_each(&self) -> Duration {
         let databases = u32::try_from(self.databases.len()).unwrap_or(u32::MAX);
         Duration::from_secs(self.seconds) / databases.max(1)
     }
 
-    /// The command that repeats this run on one of its databases.
+    /// Returns the command that repeats this run on one database.
     pub(crate) fn repeat(&self, database: Engine) -> String {
         let seconds = self.time_for_each().as_secs_f64().ceil();
         let mut command = format!(
@@ -87,7 +87,7 @@ fn within<T: FromStr + PartialOrd + Display + Copy>(
         .ok()
         .filter(|value| *value >= least && *value <= most)
         .ok_or(format!(
-            "{name} {text}: give a number from {least} to {most}"
+            "{name} {text}: expected a number from {least} to {most}"
         ))
 }
 

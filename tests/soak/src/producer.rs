@@ -12,18 +12,18 @@ use tokio::time::Instant;
 use crate::counts::Counts;
 use crate::message::Message;
 
-/// How long the broker may take to confirm a message before its producer sends it again.
+/// How long the producer waits for a confirmation before it resends a message.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 
-/// After this time without a confirm the broker does not come back.
+/// The run fails if a message is still unconfirmed after this time.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// The most new messages that are published at once.
+/// The maximum number of new messages in one burst.
 const BURST: usize = 40;
 
 pub(crate) struct Producer {
     publisher: RabbitMqPublisher,
-    /// Those of [`PLACES`](crate::message::PLACES), in their order.
+    /// The queue names for [`PLACES`](crate::message::PLACES), in order.
     queues: Vec<String>,
     counts: Arc<Counts>,
 }
@@ -39,8 +39,7 @@ impl Producer {
         }
     }
 
-    /// Publishes until `end`, so many new messages per second in bursts of any size. Their numbers begin at
-    /// `first`.
+    /// Publishes `rate` new messages per second in random bursts until `end`, numbered from `first`.
     pub(crate) async fn produce(
         &self,
         mut rng: Rng,
@@ -51,7 +50,7 @@ impl Producer {
     ) -> Vec<Message> {
         let begin = Instant::now();
         let mut messages: Vec<Message> = Vec::new();
-        // Copies of messages, by their numbers, that come long after the first.
+        // The due time and index of each delayed duplicate.
         let mut later: Vec<(Instant, usize)> = Vec::new();
         loop {
             let burst = rng.usize(1..=BURST);
@@ -61,7 +60,7 @@ impl Producer {
                 break;
             }
             tokio::time::sleep_until(due).await;
-            let mut at_once = Vec::new();
+            let mut numbers = Vec::new();
             for _ in 0..burst {
                 let number = messages.len();
                 messages.push(Message::random(&mut rng, first + number, killers));
@@ -74,16 +73,16 @@ impl Producer {
                         1
                     }
                 };
-                at_once.extend(std::iter::repeat_n(number, copies));
+                numbers.extend(std::iter::repeat_n(number, copies));
             }
             let now = Instant::now();
-            at_once.extend(
+            numbers.extend(
                 later
                     .extract_if(.., |(due, _)| *due <= now)
                     .map(|(_, number)| number),
             );
             self.counts.now().produced = first + messages.len();
-            self.publish(at_once.into_iter().map(|number| &messages[number]))
+            self.publish(numbers.into_iter().map(|number| &messages[number]))
                 .await;
         }
         tokio::time::sleep_until(end).await;
@@ -92,7 +91,7 @@ impl Producer {
         messages
     }
 
-    /// Publishes messages side by side, each until the broker confirms it.
+    /// Publishes messages concurrently, and retries each until the broker confirms it.
     pub(crate) async fn publish(&self, messages: impl Iterator<Item = &Message>) {
         join_all(messages.map(|message| self.publish_one(message))).await;
     }
@@ -101,7 +100,7 @@ impl Producer {
         let queue = &self.queues[message.place];
         let envelope = message.envelope();
         let mut time_limit = TimeLimit::new(LIMIT);
-        // One that was not confirmed may have arrived: so come copies that nobody meant.
+        // An unconfirmed message may have arrived, so these retries also create duplicates.
         while let Err(error) = self.publisher.publish(queue, &envelope).await {
             assert!(
                 time_limit.has_time_left(),

@@ -1,4 +1,4 @@
-//! How a run goes, on the error output.
+//! Prints progress to stderr.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::counts::{Counts, Happened};
 use crate::database::Engine;
 
-/// Tells it until it is dropped: one line that changes, on a terminal, and else one every few seconds.
+/// Prints progress until dropped. Updates one line on a terminal, and otherwise prints a line every few seconds.
 pub(crate) async fn show(engine: Engine, counts: Arc<Counts>) {
     let begin = Instant::now();
     let is_terminal = std::io::stderr().is_terminal();
@@ -26,7 +26,7 @@ pub(crate) async fn show(engine: Engine, counts: Arc<Counts>) {
     }
 }
 
-/// The last line.
+/// Prints the final line.
 pub(crate) fn done(engine: Engine, happened: &Happened) {
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K");

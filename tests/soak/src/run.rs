@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::chain::Chain;
-use crate::consume::Duty;
+use crate::consume::Config;
 use crate::counts::{Counts, Happened};
 use crate::database::{Engine, SoakDatabase};
 use crate::fleet::Fleet;
@@ -28,25 +28,25 @@ use crate::tally::Tally;
 use crate::verdict::{Verdict, judge, outcomes};
 use crate::world::World;
 
-/// Without any new outcome for so long, what is missing will not come.
+/// How long to wait for a new outcome before giving up on the missing ones.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// When no process has told anything for so long, it may have nothing in its hands.
+/// The processes are considered idle when none has reported for this long.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// One in so many messages is published again after all is done.
+/// Every nth message is published again after all messages are finished.
 const LONG_AFTER: usize = 8;
 
-/// Messages per second while the world strikes, on top of those that the deaths have left.
+/// Messages per second during the [`World`] faults, in addition to the backlog from the kills.
 const RATE_IN_THE_WORLD: u32 = 30;
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) engine: Engine,
     pub(crate) happened: Happened,
     pub(crate) verdict: Verdict,
-    /// The log of its consumers, where that is of interest.
+    /// The consumers' log, which is only kept if the run failed.
     pub(crate) log_file: Option<PathBuf>,
 }
 
@@ -58,7 +58,7 @@ struct Run<Db: SoakDatabase> {
     counts: Arc<Counts>,
 }
 
-/// Lets messages be handled while everything dies, works off what is left, and looks at what became of them.
+/// Injects faults while messages are handled, drains the backlog, and checks every message's outcome.
 pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     let counts = Arc::<Counts>::default();
     let folder = environment("INBOX_SOAK_SERVERS");
@@ -67,11 +67,11 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     let amqp = broker.url("AMQP_URL");
 
     let mut run = Run::<Db>::prepare(options, &amqp, &counts).await;
-    let chain = Chain::<Db>::prepare(&run.fleet.duty).await;
+    let chain = Chain::<Db>::prepare(&run.fleet.config).await;
     let log_file = run.fleet.log_file().to_owned();
     let progress = tokio::spawn(progress::show(Db::ENGINE, Arc::clone(&counts)));
 
-    // The broker takes seconds to come back, and without it there is nothing to be done. At first only the rest dies.
+    // The broker takes seconds to restart and nothing runs without it, so its first fault comes later.
     let time = options.time_for_each();
     let mut victims = vec![Victim {
         server: broker,
@@ -81,8 +81,8 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
         server: lend(name),
         peace: Duration::from_millis(500)..Duration::from_secs(4),
     }));
-    let partner_away = &run.fleet.duty.partner_away;
-    std::fs::write(partner_away, "").expect("the partner cannot go away");
+    let outage_file = &run.fleet.config.outage_file;
+    std::fs::write(outage_file, "").expect("failed to start the outage");
     let (over, end) = watch::channel(false);
     let blows = async {
         let mut messages = run.under_fire(options, victims).await;
@@ -91,19 +91,19 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
         messages
     };
     let (messages, ()) = tokio::join!(blows, chain.live_and_die(options.seed, end));
-    std::fs::remove_file(partner_away).expect("the partner cannot come back");
-    let mut left = run.work_off(&messages).await;
+    std::fs::remove_file(outage_file).expect("failed to end the outage");
+    let mut left = run.drain(&messages).await;
     let mut verdict = judge(&run.sandbox, &messages).await;
     if left.is_empty() && verdict.is_good() {
         run.producer
             .publish(messages.iter().step_by(LONG_AFTER))
             .await;
-        left = run.work_off(&messages).await;
+        left = run.drain(&messages).await;
         verdict = judge(&run.sandbox, &messages).await;
     }
-    chain.work_off(&mut verdict).await;
+    chain.drain(&mut verdict).await;
     verdict.wrong.append(&mut left);
-    verdict.wrong.append(&mut counts.now().surprises);
+    verdict.wrong.append(&mut counts.now().unexpected_exits);
     Db::assert_clean(&run.sandbox.pool).await;
 
     progress.abort();
@@ -145,13 +145,13 @@ impl<Db: SoakDatabase> Run<Db> {
         )
         .await;
         let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
-        let duty = Duty {
+        let config = Config {
             engine: Db::ENGINE,
             service: None,
             database: sandbox.url.clone(),
             amqp: amqp.to_owned(),
             queues: names.clone(),
-            partner_away: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("partner-away"),
+            outage_file: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("outage"),
             seed: 0,
             dies_at: None,
             log_file: std::env::temp_dir()
@@ -163,12 +163,13 @@ impl<Db: SoakDatabase> Run<Db> {
             sandbox,
             queues,
             producer: Producer::new(amqp, names, Arc::clone(counts)),
-            fleet: Fleet::new(duty, Arc::clone(counts), options.killers),
+            fleet: Fleet::new(config, Arc::clone(counts), options.killers),
             counts: Arc::clone(counts),
         }
     }
 
-    /// Produces while processes and servers die. All servers run at the end, and no process.
+    /// Produces while processes and servers are killed. Afterward, all servers are running and all processes have
+    /// ended.
     async fn under_fire(&self, options: &Options, victims: Vec<Victim>) -> Vec<Message> {
         let mut rng = Rng::with_seed(options.seed);
         let time = options.time_for_each();
@@ -195,11 +196,11 @@ impl<Db: SoakDatabase> Run<Db> {
         messages
     }
 
-    /// Produces more while the [`World`] strikes. Nobody kills a process now, for a new one would hide what an old one
-    /// remembers wrongly.
+    /// Produces more messages during the [`World`] faults. No process is killed, because a restart would hide stale
+    /// state.
     async fn in_the_world(&self, options: &Options, messages: &mut Vec<Message>) {
         let mut fleet = self.fleet.clone();
-        let world = World::around(&mut fleet.duty, &self.sandbox, &self.counts).await;
+        let world = World::around(&mut fleet.config, &self.sandbox, &self.counts).await;
         let (over, end) = watch::channel(false);
         let processes = join_all((0..Db::PROCESSES).map(|_| fleet.clone().live(end.clone())));
         let producing = async {
@@ -223,10 +224,10 @@ impl<Db: SoakDatabase> Run<Db> {
         tokio::join!(processes, producing, striking);
     }
 
-    /// Lets processes live until nothing is left to do, and stops them: what they did not do in time.
-    async fn work_off(&mut self, messages: &[Message]) -> Vec<String> {
+    /// Runs processes until the queues are drained, and stops them. Describes any messages left at the timeout.
+    async fn drain(&mut self, messages: &[Message]) -> Vec<String> {
         for queue in std::mem::take(&mut self.queues) {
-            // Its connection was that to a server that is gone.
+            // The queue's connection was lost when the broker restarted.
             self.queues.push(queue.after_restart().await);
         }
         let expected = messages
@@ -249,7 +250,7 @@ impl<Db: SoakDatabase> Run<Db> {
             for (queue, place) in self.queues.iter().zip(PLACES) {
                 match queue.left().await {
                     0 => {}
-                    // Copies that waited go back at a shutdown.
+                    // Shutdown nacks any duplicates that were still waiting.
                     messages => left.push(format!(
                         "{messages} messages are left in the queue of {}",
                         place.name
@@ -262,8 +263,8 @@ impl<Db: SoakDatabase> Run<Db> {
         }
     }
 
-    /// Waits until there are as many outcomes as expected, no message is with the broker and the processes have nothing
-    /// more to tell, or until nothing happens any more.
+    /// Waits until all expected outcomes exist, the queues are empty and the processes are idle, or until progress
+    /// stops.
     async fn until_quiet(&self, expected: usize) {
         let mut last = (0, Tally::default());
         let mut since = Instant::now();

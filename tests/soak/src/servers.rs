@@ -1,4 +1,4 @@
-//! Servers that crash, restart and freeze.
+//! Crashes, restarts and freezes servers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,29 +10,28 @@ use tokio::sync::watch;
 
 use crate::counts::Counts;
 
-/// A server, and how long it has peace between two blows.
+/// A server, and the range of time between its faults.
 #[derive(Debug, Clone)]
 pub(crate) struct Victim {
     pub(crate) server: Arc<OwnServer>,
     pub(crate) peace: Range<Duration>,
 }
 
-/// What happens to a server.
 #[derive(Debug, Clone, Copy)]
-enum Blow {
+enum Fault {
     Crash,
     Restart,
     Freeze,
 }
 
-/// Strikes a server again and again until `end`, first by a crash. It runs when this is done.
+/// Injects faults into a server until `end`, starting with a crash. The server is running when this returns.
 pub(crate) async fn strike(
     victim: Victim,
     mut rng: Rng,
     counts: Arc<Counts>,
     mut end: watch::Receiver<bool>,
 ) {
-    let mut blow = Blow::Crash;
+    let mut fault = Fault::Crash;
     loop {
         let Range {
             start,
@@ -43,32 +42,32 @@ pub(crate) async fn strike(
             () = tokio::time::sleep(peace) => {}
             _ = end.wait_for(|end| *end) => return,
         }
-        apart(&victim.server, move |server| match blow {
-            Blow::Crash => server.crash(),
-            Blow::Restart => server.stop(),
-            Blow::Freeze => server.pause(),
+        run_blocking(&victim.server, move |server| match fault {
+            Fault::Crash => server.crash(),
+            Fault::Restart => server.stop(),
+            Fault::Freeze => server.pause(),
         })
         .await;
         tokio::time::sleep(Duration::from_millis(rng.u64(0..2_500))).await;
-        apart(&victim.server, move |server| match blow {
-            Blow::Crash | Blow::Restart => server.again(),
-            Blow::Freeze => server.resume(),
+        run_blocking(&victim.server, move |server| match fault {
+            Fault::Crash | Fault::Restart => server.again(),
+            Fault::Freeze => server.resume(),
         })
         .await;
-        match blow {
-            Blow::Crash | Blow::Restart => counts.now().restarts += 1,
-            Blow::Freeze => counts.now().server_freezes += 1,
+        match fault {
+            Fault::Crash | Fault::Restart => counts.now().restarts += 1,
+            Fault::Freeze => counts.now().server_freezes += 1,
         }
-        blow = match rng.u32(..4) {
-            0 => Blow::Crash,
-            1 => Blow::Restart,
-            _ => Blow::Freeze,
+        fault = match rng.u32(..4) {
+            0 => Fault::Crash,
+            1 => Fault::Restart,
+            _ => Fault::Freeze,
         };
     }
 }
 
-/// On a thread that may wait.
-async fn apart(server: &Arc<OwnServer>, command: impl FnOnce(&OwnServer) + Send + 'static) {
+/// Runs `command` on a blocking thread.
+async fn run_blocking(server: &Arc<OwnServer>, command: impl FnOnce(&OwnServer) + Send + 'static) {
     let server = Arc::clone(server);
     let done = tokio::task::spawn_blocking(move || command(&server)).await;
     done.expect("a command for a server failed");

@@ -1,4 +1,6 @@
-//! The processes of the [chain](crate::chain). Each books a row for an order: its account, its number there, and its ids.
+//! The services of the [chain](crate::chain).
+//!
+//! For each order, each service writes a ledger row with the account, the order's sequence number and its message ids.
 
 use std::time::Duration;
 
@@ -18,9 +20,9 @@ pub(crate) const ACCOUNTS: [&str; 2] = ["acc-1", "acc-2"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Service {
-    /// Places orders, and sends them.
+    /// Places orders and relays them.
     Orders,
-    /// Only sends those that are left.
+    /// Only relays the remaining orders.
     LastOrders,
     Billing,
     Receipts,
@@ -28,7 +30,7 @@ pub(crate) enum Service {
 
 /// The services on one database.
 pub(crate) trait Services: InboxDatabase {
-    /// `queues` are those of the orders and of the charges.
+    /// `queues` holds the names of the order queue and the charge queue.
     fn configure(
         service: Service,
         inbox: InboxBuilder<Self>,
@@ -36,12 +38,12 @@ pub(crate) trait Services: InboxDatabase {
         queues: &[String],
     ) -> InboxBuilder<Self>;
 
-    /// Never ends.
+    /// Places orders forever.
     async fn place_orders(pool: &sqlx::Pool<Self>, queue: &str);
 }
 
 on_each_database! {
-    /// Books the id of its message.
+    /// Publishes an order and records its message id.
     async fn place_order(pool: &sqlx::Pool<Db>, queue: &str) -> sqlx::Result<()> {
         let account = ACCOUNTS[fastrand::usize(..ACCOUNTS.len())];
         let sql = with_placeholders::<Db>;
@@ -54,7 +56,7 @@ on_each_database! {
         tx.commit().await
     }
 
-    /// Books the id that came and the one that goes.
+    /// Records the ids of the incoming and the outgoing message.
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
     async fn charge(
         order: OrderPlaced,
@@ -64,13 +66,13 @@ on_each_database! {
         queue: inbox_runtime::State<String>,
     ) -> Result<(), HandlerError> {
         let answer = steps.run("charge", async |key| Ok::<_, HandlerError>(key)).await?;
-        assert_eq!(answer, key.step("charge"), "this is the answer of another message");
+        assert_eq!(answer, key.step("charge"), "the step result belongs to another message");
         let mut tx = steps.begin().await;
         let charged = tx.publish(queue.0, &order).key(&order.account).await?;
         Ok(Db::bill(&mut tx, &order, &format!("{id} {charged}")).await?)
     }
 
-    /// Books the same two, as its message tells them.
+    /// Records the same two ids, as read from the received message.
     #[inbox_handler(consumer = "receipts", mode = "stored", order_by = "payload:/account")]
     async fn write_receipt(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, envelope: Envelope) -> sqlx::Result<()> {
         let cause = envelope.headers.get_str(CAUSATION_ID).filter(|id| envelope.correlation_id.as_deref() == Some(id));
@@ -81,7 +83,7 @@ on_each_database! {
         fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
             let broker = RabbitMq::new(amqp);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
-            // What the guide asks of a queue that has to keep its order.
+            // The setting that the guide recommends for ordered queues.
             let queue = |n: usize| broker.queue(&queues[n]).delivery_limit(u32::MAX);
             let inbox = inbox.concurrency(1).prefetch(1);
             match service {

@@ -1,4 +1,4 @@
-//! The summary.
+//! The summary table.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::run::Report;
 const LABEL: usize = 34;
 const COLUMN: usize = 12;
 
-/// One column for each database.
+/// Formats the reports, with one column for each database.
 pub(crate) fn of(reports: &[Report]) -> String {
     let mut table = row(
         "",
@@ -17,11 +17,11 @@ pub(crate) fn of(reports: &[Report]) -> String {
         table += &row(label, reports.iter().map(|report| grouped(count(report))));
     };
     count("messages produced", &|of| number(of.happened.produced));
-    count("published, with copies", &|of| {
+    count("published, with duplicates", &|of| {
         number(of.happened.published)
     });
     count("processes killed", &|of| number(of.happened.kills));
-    count("processes ended by a message", &|of| {
+    count("processes crashed by a message", &|of| {
         number(of.happened.aborts)
     });
     count("processes shut down", &|of| number(of.happened.shutdowns));
@@ -38,11 +38,9 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count("rows read after ALTER TABLE", &|of| {
         of.happened.tally.wider_rows
     });
-    count("warnings of a wrong clock", &|of| {
-        of.happened.tally.clock_warnings
-    });
-    count("calls while the partner was away", &|of| {
-        of.happened.tally.partner_missed
+    count("clock warnings", &|of| of.happened.tally.clock_warnings);
+    count("calls during the outage", &|of| {
+        of.happened.tally.outage_calls
     });
     count("redeliveries seen", &|of| of.happened.tally.redelivered);
     count("duplicates seen", &|of| of.happened.tally.duplicates);
@@ -62,8 +60,8 @@ pub(crate) fn of(reports: &[Report]) -> String {
     });
     count("orders through the chain", &|of| number(of.verdict.chained));
     count("lost", &|of| number(of.verdict.lost.len()));
-    count("doubled", &|of| number(of.verdict.doubled.len()));
-    count("otherwise wrong", &|of| number(of.verdict.wrong.len()));
+    count("duplicated", &|of| number(of.verdict.doubled.len()));
+    count("other violations", &|of| number(of.verdict.wrong.len()));
     table
 }
 
@@ -76,7 +74,7 @@ fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
     format!("{label:LABEL$}{cells}\n")
 }
 
-/// 1234567 as 1,234,567.
+/// Formats 1234567 as 1,234,567.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! What a consumer process saw, counted by itself and told to whoever started it.
+//! The counts that a consumer process collects and reports to its parent.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,18 +8,18 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// Counts of one process, or the sum of several. What a killed process had not told yet is missing.
+/// The counts of one process, or the sum of several. Counts that a killed process had not reported are lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tally {
     pub(crate) processed: u64,
     pub(crate) duplicates: u64,
-    /// Tries that failed and were to be repeated.
+    /// Failed attempts that were scheduled for a retry.
     pub(crate) retries: u64,
     pub(crate) redelivered: u64,
-    /// Rows that `SELECT *` gave with a column that was added under way.
+    /// Rows from `SELECT *` that included the column added during the run.
     pub(crate) wider_rows: u64,
     pub(crate) clock_warnings: u64,
-    pub(crate) partner_missed: u64,
+    pub(crate) outage_calls: u64,
 }
 
 impl Tally {
@@ -30,10 +30,10 @@ impl Tally {
         self.redelivered += other.redelivered;
         self.wider_rows += other.wider_rows;
         self.clock_warnings += other.clock_warnings;
-        self.partner_missed += other.partner_missed;
+        self.outage_calls += other.outage_calls;
     }
 
-    /// What came since an earlier tally of the same process.
+    /// Returns the increase since an earlier tally of the same process.
     pub(crate) const fn since(&self, earlier: &Self) -> Self {
         Self {
             processed: self.processed - earlier.processed,
@@ -42,7 +42,7 @@ impl Tally {
             redelivered: self.redelivered - earlier.redelivered,
             wider_rows: self.wider_rows - earlier.wider_rows,
             clock_warnings: self.clock_warnings - earlier.clock_warnings,
-            partner_missed: self.partner_missed - earlier.partner_missed,
+            outage_calls: self.outage_calls - earlier.outage_calls,
         }
     }
 }
@@ -52,9 +52,9 @@ static DUPLICATES: AtomicU64 = AtomicU64::new(0);
 static RETRIES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static WIDER_ROWS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_WARNINGS: AtomicU64 = AtomicU64::new(0);
-pub(crate) static PARTNER_MISSED: AtomicU64 = AtomicU64::new(0);
+pub(crate) static OUTAGE_CALLS: AtomicU64 = AtomicU64::new(0);
 
-/// The counts of this process, without its redeliveries.
+/// Returns the counts of this process, except for redeliveries.
 pub(crate) fn of_this_process() -> Tally {
     Tally {
         processed: PROCESSED.load(Ordering::Relaxed),
@@ -63,11 +63,11 @@ pub(crate) fn of_this_process() -> Tally {
         redelivered: 0,
         wider_rows: WIDER_ROWS.load(Ordering::Relaxed),
         clock_warnings: CLOCK_WARNINGS.load(Ordering::Relaxed),
-        partner_missed: PARTNER_MISSED.load(Ordering::Relaxed),
+        outage_calls: OUTAGE_CALLS.load(Ordering::Relaxed),
     }
 }
 
-/// Counts by what the runtime says at the end of each attempt, and of the clock.
+/// A tracing layer that counts the runtime's attempt outcomes and clock warnings.
 pub(crate) struct Counting;
 
 impl<S: Subscriber> Layer<S> for Counting {

@@ -1,4 +1,4 @@
-//! What became of every message.
+//! Checks the outcome of every message.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -6,25 +6,25 @@ use inbox_guarantees::{Sandbox, TestDatabase};
 
 use crate::message::{ACCOUNTS, Expected, IN_ORDER, Message, PLACES, account, account_name};
 
-/// One consumer's message, by its name; the consumer "" stands for nobody.
+/// A consumer and a message name. The consumer is "" if no handler accepts the message.
 type Key = (String, String);
 
-/// What is wrong, and what was counted on the way.
+/// The violations and totals of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Verdict {
-    /// Bookings.
+    /// Ledger rows.
     pub(crate) processed: usize,
-    /// Orders that the chain of services has placed.
+    /// Orders placed by the chain of services.
     pub(crate) chained: usize,
-    /// Dead letters by their reasons.
+    /// Dead letters by reason.
     pub(crate) dead: BTreeMap<String, usize>,
-    /// Failures of a copy that were counted when another one had succeeded already. Nobody needs the count any more.
+    /// Failures that were recorded after a duplicate had already succeeded. They are harmless.
     pub(crate) counted_late: usize,
-    /// Neither booked nor a dead letter.
+    /// Messages that were neither processed nor dead-lettered.
     pub(crate) lost: Vec<String>,
-    /// Booked more than once, booked and a dead letter, or several dead letters.
+    /// Messages that have more than one ledger row or dead letter in total.
     pub(crate) doubled: Vec<String>,
-    /// Everything else that must not be.
+    /// All other violations.
     pub(crate) wrong: Vec<String>,
 }
 
@@ -34,14 +34,14 @@ impl Verdict {
     }
 }
 
-/// What is in the tables under one key.
+/// The ledger rows and dead letters of one key.
 #[derive(Debug, Default)]
 struct Found {
     amounts: Vec<i64>,
     reasons: Vec<String>,
 }
 
-/// Compares the tables with what was produced. Nothing may be under way any more.
+/// Compares the tables with the produced messages. No messages may be in flight.
 pub(crate) async fn judge<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     messages: &[Message],
@@ -66,7 +66,7 @@ pub(crate) async fn judge<Db: TestDatabase>(
         }
     }
     for (key, found) in found {
-        verdict.note(&key, format_args!("nobody produced it, but {found:?}"));
+        verdict.note(&key, format_args!("was never produced, but has {found:?}"));
     }
     verdict.judge_sums(sandbox, &claims).await;
     verdict.judge_order(sandbox).await;
@@ -86,7 +86,7 @@ impl Verdict {
         match found.amounts.len() + found.reasons.len() {
             0 => return self.lost.push(what),
             1 => {}
-            // Nothing shows that two deliveries without an id are one message.
+            // Deliveries without an id cannot be deduplicated.
             _ if found.amounts.is_empty()
                 && found.reasons.iter().all(|why| why == "invalid_id") => {}
             _ => return self.doubled.push(what),
@@ -103,7 +103,7 @@ impl Verdict {
         if let Some(amount) = found.amounts.first()
             && *amount != message.task.order.amount
         {
-            self.wrong.push(format!("{what} is another amount"));
+            self.wrong.push(format!("{what} has the wrong amount"));
         }
         if is_claimed != found.reasons.is_empty() {
             self.wrong.push(format!("{what}, claimed: {is_claimed}"));
@@ -113,8 +113,10 @@ impl Verdict {
     async fn judge_sums<Db: TestDatabase>(&mut self, sandbox: &Sandbox<Db>, claims: &HashSet<Key>) {
         if claims.len() != self.processed {
             let claims = claims.len();
-            self.wrong
-                .push(format!("{claims} claims and {} bookings", self.processed));
+            self.wrong.push(format!(
+                "{claims} claims but {} ledger rows",
+                self.processed
+            ));
         }
         let all = PLACES.iter().flat_map(|place| place.consumers);
         for (consumer, number) in all.flat_map(|all| (0..ACCOUNTS).map(move |n| (all, n))) {
@@ -126,15 +128,16 @@ impl Verdict {
             );
             if sum != balance {
                 self.wrong.push(format!(
-                    "{account} has {balance}, its bookings are {sum} in all"
+                    "{account} has a balance of {balance}, but its ledger rows sum to {sum}"
                 ));
             }
         }
         let waiting = "SELECT count(*) FROM inbox_messages WHERE status NOT IN ('done', 'dead')";
         let waiting = Db::number(&sandbox.pool, waiting).await;
         if waiting != 0 {
-            self.wrong
-                .push(format!("{waiting} messages still wait in the database"));
+            self.wrong.push(format!(
+                "{waiting} messages are still waiting in the database"
+            ));
         }
         let late = "SELECT count(*) FROM inbox_attempts WHERE EXISTS (SELECT 1 FROM inbox_processed_messages \
                     WHERE inbox_processed_messages.message_id = inbox_attempts.message_id \
@@ -143,7 +146,7 @@ impl Verdict {
             usize::try_from(Db::number(&sandbox.pool, late).await).unwrap_or_default();
     }
 
-    /// Each account was booked in the order of the stored rows, which is that of their receipt.
+    /// Checks that each account's messages were processed in the order in which they were stored.
     async fn judge_order<Db: TestDatabase>(&mut self, sandbox: &Sandbox<Db>) {
         let sql = format!(
             "SELECT concat(account, '|', msg_id, '|', COALESCE(m.id, 0)) FROM ledger \
@@ -153,7 +156,7 @@ impl Verdict {
         let rows = Db::texts(&sandbox.pool, &sql).await;
         let mut last = HashMap::new();
         for [account, name, row] in rows.iter().map(|row| parts(row)) {
-            let row: i64 = row.parse().expect("an id that is no number");
+            let row: i64 = row.parse().expect("the id is not a number");
             if row == 0 {
                 self.wrong.push(format!("{name} has no stored row"));
             } else if let Some((other, its_row)) = last.insert(account, (name, row))
@@ -178,7 +181,7 @@ fn named((consumer, name): &Key) -> String {
     }
 }
 
-/// The outcomes so far, but for those of messages without an id, which have one for each delivery.
+/// Counts the outcomes so far. Excludes messages without an id, which have one outcome per delivery.
 pub(crate) async fn outcomes<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> usize {
     let sql = "SELECT (SELECT count(*) FROM ledger) \
                + (SELECT count(*) FROM inbox_dead_letters WHERE reason <> 'invalid_id')";
@@ -192,7 +195,7 @@ async fn bookings<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, i64)> {
         .map(|row| {
             let [account, name, amount] = parts(row);
             let consumer = account.split('/').next().unwrap_or_default();
-            let amount = amount.parse().expect("an amount that is no number");
+            let amount = amount.parse().expect("the amount is not a number");
             ((consumer.to_owned(), name.to_owned()), amount)
         })
         .collect()
@@ -209,7 +212,7 @@ async fn claims<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> HashSet<Key> {
         .collect()
 }
 
-/// Dead letters with their reasons. The name is the one in the payload: not each has an id.
+/// Returns the dead letters and their reasons. The name comes from the payload, because some have no id.
 async fn dead_letters<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, String)> {
     #[derive(serde::Deserialize)]
     struct Named {
@@ -225,7 +228,7 @@ async fn dead_letters<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, Stri
         .map(|(row, payload)| {
             let [consumer, id, reason] = parts(row);
             let payload: Named =
-                serde_json::from_slice(&payload).expect("a dead letter with another payload");
+                serde_json::from_slice(&payload).expect("a dead letter has an unknown payload");
             assert!(
                 id.is_empty() || id == payload.name,
                 "{row} has the payload of {}",

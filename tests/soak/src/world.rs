@@ -1,4 +1,6 @@
-//! What the world does to processes that stay alive. Each fault lasts until it is seen to have struck.
+//! Faults that affect running processes: a schema change, a clock jump and network failures.
+//!
+//! Each fault lasts until its effect has been observed.
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -10,12 +12,12 @@ use inbox_guarantees::{Sandbox, eventually};
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::{Admin, Tables};
 
-use crate::consume::Duty;
+use crate::consume::Config;
 use crate::counts::Counts;
 use crate::database::SoakDatabase;
 use crate::tally::Tally;
 
-/// How often the network fails, and how long it works in between: less than a slow handler takes.
+/// The number of network failures. The time between them is shorter than a slow handler can take.
 const FLAPS: u32 = 8;
 const BETWEEN_FLAPS: Duration = Duration::from_millis(250);
 
@@ -27,15 +29,15 @@ pub(crate) struct World<'a, Db: SoakDatabase> {
 }
 
 impl<'a, Db: SoakDatabase> World<'a, Db> {
-    /// Leads the connections of `duty` through a network that can fail.
+    /// Routes the connections in `config` through proxies that can cut them.
     pub(crate) async fn around(
-        duty: &mut Duty,
+        config: &mut Config,
         sandbox: &'a Sandbox<Db>,
         counts: &'a Counts,
     ) -> Self {
-        let mut proxies = vec![divert(&mut duty.amqp).await];
+        let mut proxies = vec![divert(&mut config.amqp).await];
         if Db::SERVER.is_some() {
-            proxies.push(divert(&mut duty.database).await);
+            proxies.push(divert(&mut config.database).await);
         }
         Self {
             sandbox,
@@ -44,22 +46,23 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         }
     }
 
-    /// Messages must keep coming meanwhile.
+    /// Injects the faults. The caller must keep producing messages.
     pub(crate) async fn strike(&self) {
-        // So that connections have prepared the statement that goes stale.
+        // Wait until connections have prepared the statement that the schema change invalidates.
         let before = self.counts.now().tally.processed;
-        self.until("the processes work", |told| told.processed >= before + 20)
-            .await;
-        tokio::join!(self.change_the_schema(), self.let_the_clock_jump());
-        self.until("a handler misses its partner", |told| {
-            told.partner_missed > 0
+        self.until("messages are processed", |told| {
+            told.processed >= before + 20
         })
         .await;
+        tokio::join!(self.change_the_schema(), self.let_the_clock_jump());
+        self.until("a handler sees the outage", |told| told.outage_calls > 0)
+            .await;
         self.flap().await;
         self.end_delays_from_the_future().await;
     }
 
-    /// Acts as the operator after the clock jump. The connections that saw the wrong time have been cut by now.
+    /// Retries delayed messages, as an operator would after a clock jump. Connections that saw the wrong time are
+    /// closed by now.
     async fn end_delays_from_the_future(&self) {
         if Db::SERVER.is_none() {
             return;
@@ -71,7 +74,7 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         let outbox = admin.outbox();
         let waiting = outbox.list(OutboxState::Waiting, &all.limit(1000)).await;
         for entry in waiting.expect("the outbox can be listed").entries {
-            // This fails for a message that only waits behind another one.
+            // This fails for a message that is only waiting behind another one.
             let _ = outbox.retry(entry.id, "soak").await;
         }
     }
@@ -89,7 +92,7 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         }
         let pool = &self.sandbox.pool;
         clock::set(pool, JUMP).await;
-        self.until("a process warns of the clock", |told| {
+        self.until("a process warns about the clock", |told| {
             told.clock_warnings > 0
         })
         .await;
@@ -125,7 +128,7 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
     }
 }
 
-/// Puts a proxy in the place of the server in `url`.
+/// Replaces the server's address in `url` with that of a new proxy.
 async fn divert(url: &mut String) -> FaultProxy {
     let server = url.split(['@', '/']).find_map(|part| part.parse().ok());
     let server: SocketAddr = server.expect("a URL without an address");
