@@ -1,5 +1,5 @@
-//! A message that can never be sent is set aside with its reason, and blocks at most its own key. An outage never
-//! causes this.
+//! A message that can never be sent stays in the outbox with its reason, and blocks at most its own key. An outage is
+//! never mistaken for such a failure.
 
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
 use inbox_runtime::AdminError;
